@@ -1,7 +1,10 @@
 //! Notifies webhooks and contacts about events of rollouts and alerts. The leader sends the notifications in
-//! the order of the log, each at least once. A new leader continues from the last notification that it knows
+//! the order of the Raft log, each at least once. A new leader continues from the last notification that it knows
 //! was sent. The id of a notification is the index of its log entry, so that a receiver can notice
 //! duplicates.
+//!
+//! A contact is a named receiver, such as a Slack channel. The history is a node's store of past events. It can have
+//! gaps, which the node fills from other nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -28,15 +31,15 @@ use starling_serving::node_reports::NodeReports;
 use starling_serving::node_reports::notified::{NotifyProgress, UnsentNotification};
 
 /// Number of events that are read at once.
-const PAGE: usize = 512;
+const EVENTS_PER_PAGE: usize = 512;
 /// Number of notifications that are sent at once. Each receiver may take its time to answer.
 const AT_ONCE_MAX: usize = 64;
 /// Pause after an error. Also the longest time between two polls, in case a change was missed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A new leader waits this long for events that it is still fetching. Then newer notifications go first.
+/// A new leader waits this long for events that it is still fetching. After that, it skips them.
 const HISTORY_TIMEOUT: Duration = Duration::from_mins(1);
-/// The leader's report of waiting rollouts is used for this long.
-const REPORTED_WITHIN: Duration = Duration::from_secs(30);
+/// Node reports tell which rollouts wait for a user. Reports older than this are ignored.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// All notifications that are still to be sent.
 #[derive(Default)]
@@ -63,7 +66,7 @@ pub struct Notifier {
     /// Knows which notifications were sent, and which nodes have received that information.
     reports: Arc<NodeReports>,
     outcomes: IntCounterVec,
-    /// Sends to the addresses that rollouts name themselves.
+    /// Sends to the webhooks that a rollout names by URL. `dispatcher` sends to contacts.
     webhooks: Webhooks,
     dispatcher: Arc<NotificationDispatcher>,
 }
@@ -98,25 +101,26 @@ impl Notifier {
         }
     }
 
-    /// Sends one notification at a time to each receiver, so that no receiver waits for another.
+    /// Each receiver gets its notifications one at a time. Different receivers are served concurrently, so that a slow
+    /// one does not delay the others.
     async fn notify_while_leading(&self, applied: &mut watch::Receiver<AppliedState>) -> std::io::Result<()> {
         self.reports.sync_notify_progress().await;
         let history_deadline = Instant::now() + HISTORY_TIMEOUT;
         let mut pending = self.unfinished_notifications(history_deadline).await?;
         let mut checked_deferred = Instant::now();
         let permits = Semaphore::new(AT_ONCE_MAX);
-        let mut under_way = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         while self.consensus.status().is_leader {
             self.read_new_events(&mut pending, history_deadline).await?;
             if checked_deferred.elapsed() >= POLL_INTERVAL {
-                self.take_deferred(&mut pending);
+                self.release_deferred(&mut pending);
                 checked_deferred = Instant::now();
             }
             for due in pending.outbox.take_due() {
-                under_way.push(self.send(due, &permits));
+                in_flight.push(self.send(due, &permits));
             }
             tokio::select! {
-                Some((notification, answer)) = under_way.next() => {
+                Some((notification, answer)) = in_flight.next() => {
                     self.record_attempt(&mut pending, &notification, &answer);
                 }
                 changed = applied.changed() => if changed.is_err() { return Ok(()) },
@@ -131,41 +135,46 @@ impl Notifier {
         let mut pending = Pending::default();
         let state = self.consensus.applied().state;
         let unsent = self.reports.notified.get().unsent;
-        for entry in unsent.chunk_by(|one, next| one.index == next.index) {
-            let Some(UnsentNotification { index, .. }) = entry.first() else { continue };
+        // Only the ids were stored, so the notifications are rebuilt from the events of each log entry.
+        for unsent_ids in unsent.chunk_by(|one, next| one.index == next.index) {
+            let Some(UnsentNotification { index, .. }) = unsent_ids.first() else { continue };
             let (mut records, _) = self.read(*index, history_deadline).await?;
             records.retain(|record| record.log_index.get() == *index);
             for notification in from_records(&records, &state, &self.events).await? {
-                if entry.contains(&notification.id) {
+                if unsent_ids.contains(&notification.id) {
                     self.add(&mut pending.outbox, notification);
                 }
             }
             let deferred = approvals::deferred_by(&records, &state, &self.events).await?;
-            pending.deferred.extend(deferred.into_iter().filter(|deferred| entry.contains(&deferred.id)));
+            pending
+                .deferred
+                .extend(deferred.into_iter().filter(|deferred| unsent_ids.contains(&deferred.id)));
         }
         Ok(pending)
     }
 
-    /// Returns a page of events; or none, and the last index of a gap that was not filled by `history_deadline`.
+    /// Returns a page of events, starting at the log index `from`. If the history still has a gap there at
+    /// `history_deadline`, returns no events and the last index of the gap, so that the caller can skip it.
     async fn read(
         &self,
         from: u64,
         history_deadline: Instant,
     ) -> std::io::Result<(Vec<HistoryRecord>, Option<u64>)> {
         let timeout = history_deadline.saturating_duration_since(Instant::now());
-        let (read, missing) =
-            match self.events.read(Some(EventClass::Audit), LogIndex::new(from), PAGE, timeout).await {
-                Ok(HistoryPage { records, lost }) => ((records, None), lost),
-                Err(HistoryError::Incomplete(_)) if !self.consensus.status().is_leader => {
-                    return Err(std::io::Error::other(
-                        "this node has lost the lead while it waited for events",
-                    ));
-                }
-                Err(HistoryError::Incomplete(gap)) => {
-                    ((Vec::new(), Some(gap.last_index())), [gap].into_iter().collect())
-                }
-                Err(HistoryError::Io(error)) => return Err(error),
-            };
+        let (read, missing) = match self
+            .events
+            .read(Some(EventClass::Audit), LogIndex::new(from), EVENTS_PER_PAGE, timeout)
+            .await
+        {
+            Ok(HistoryPage { records, lost }) => ((records, None), lost),
+            Err(HistoryError::Incomplete(_)) if !self.consensus.status().is_leader => {
+                return Err(std::io::Error::other("this node has lost the lead while it waited for events"));
+            }
+            Err(HistoryError::Incomplete(gap)) => {
+                ((Vec::new(), Some(gap.last_index())), [gap].into_iter().collect())
+            }
+            Err(HistoryError::Io(error)) => return Err(error),
+        };
         if !missing.is_empty() {
             tracing::warn!("this node is missing {missing}, so notifications about them are not sent");
         }
@@ -185,7 +194,7 @@ impl Notifier {
                 self.add(&mut pending.outbox, notification);
             }
             pending.deferred.extend(approvals::deferred_by(&page, &applied.state, &self.events).await?);
-            // If the page has no events, everything that is applied is done.
+            // If there is neither an event nor a gap, all applied entries have been processed.
             let through = page.last().map(|last| last.log_index.get()).or(skipped_to);
             self.reports.notified.advance(NotifyProgress {
                 through: through.unwrap_or_else(|| applied.index.get()),
@@ -195,12 +204,12 @@ impl Notifier {
     }
 
     /// Moves the notifications about rollouts that now wait for a user to the outbox.
-    fn take_deferred(&self, pending: &mut Pending) {
+    fn release_deferred(&self, pending: &mut Pending) {
         if pending.deferred.is_empty() {
             return;
         }
         let applied = self.consensus.applied();
-        let reports = self.reports.latest(REPORTED_WITHIN);
+        let reports = self.reports.latest(REPORT_AGE_MAX);
         let rollouts = approvals::reported(&applied.state, &reports);
         let now = u64::try_from(jiff::Timestamp::now().as_microsecond()).unwrap_or_default();
         let now = WallTime::from_unix_micros(now);
@@ -226,6 +235,7 @@ impl Notifier {
         due: DueNotice,
         permits: &Semaphore,
     ) -> (Arc<Notification>, Result<(), DeliveryError>) {
+        // `missed` has the mailboxes that the previous attempt did not reach.
         let DueNotice { notification, wait, missed } = due;
         tokio::time::sleep(wait).await;
         // The semaphore is never closed.
@@ -234,7 +244,9 @@ impl Notifier {
         let answer = match to.strip_prefix(CONTACT) {
             Some(name) => self.dispatcher.notify(name, message, &missed).await,
             None => {
-                let message = self.dispatcher.cluster_link(None).annotate(message);
+                let no_contact = None;
+                let message = self.dispatcher.cluster_link(no_contact).annotate(message);
+                // `teams::body` suits any webhook. It adds a card only if the URL is that of Microsoft Teams.
                 self.webhooks.post(to, &[], teams::body(&message, to)).await
             }
         };
@@ -294,6 +306,7 @@ pub(crate) async fn from_records(
             _ => notify::messages(record, state, history).await?,
         };
         for (to, message) in messages {
+            // The notifications of one log entry are numbered from 0.
             let before = all.last().filter(|last| last.id.index == index);
             let position = before.map_or(0, |last| last.id.position + 1);
             let message = Message { id: format!("{index}-{position}"), entry: Some(index), ..message };

@@ -1,4 +1,5 @@
 //! Divides a time range into periods, for the reports on quality and drift.
+//! Names that end in `_us` hold microseconds since 1970.
 
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ pub enum PeriodLength {
 const CALENDARS: [(&str, Calendar); 3] =
     [("day", Calendar::Day), ("week", Calendar::Week), ("month", Calendar::Month)];
 
-/// An empty name stands for UTC.
+/// Finds a time zone by its name, such as `Europe/Berlin`. An empty name stands for UTC.
 pub fn time_zone(name: &str) -> Result<TimeZone, PeriodError> {
     if name.is_empty() {
         Ok(TimeZone::UTC)
@@ -46,14 +47,15 @@ pub fn time_zone(name: &str) -> Result<TimeZone, PeriodError> {
     }
 }
 
-/// Reads a time or a date. One without an offset is in `zone`, and a date stands for its start.
+/// Parses a time or a date. A time without a UTC offset is local to `zone`, and a date means the start of that day.
+/// Returns `None` unless the result is after the start of 1970.
 pub fn time_in(zone: &TimeZone, text: &str) -> Option<Timestamp> {
     let in_zone = || zone.to_timestamp(text.parse::<DateTime>().ok()?).ok();
     text.parse().ok().or_else(in_zone).filter(|time: &Timestamp| time.as_second() > 0)
 }
 
 impl PeriodLength {
-    /// Reads the value of `--every`.
+    /// Parses the command line's `--every`: a duration such as `6h`, or `day`, `week` or `month`.
     pub fn parse(text: &str) -> Result<Self, String> {
         if let Some((_, calendar)) = CALENDARS.iter().find(|(name, _)| *name == text) {
             return Ok(Self::Calendar(*calendar));
@@ -72,7 +74,8 @@ impl PeriodLength {
                 duration::from_millis(starling_timing::as_millis(length)).replace(' ', "")
             }
             Self::Calendar(calendar) => {
-                CALENDARS.iter().filter(|(_, known)| *known == calendar).map(|(name, _)| *name).collect()
+                let found = CALENDARS.iter().find(|(_, known)| *known == calendar);
+                found.map(|(name, _)| (*name).to_owned()).unwrap_or_default()
             }
         }
     }
@@ -96,7 +99,7 @@ impl PeriodLength {
         }
     }
 
-    /// The periods that cover the range, the oldest first. Those at its ends are cut to it.
+    /// The periods that cover the range, the oldest first. The first and the last are shortened to fit the range.
     pub fn divide(
         self,
         range: Period,
@@ -109,6 +112,7 @@ impl PeriodLength {
             if periods.len() == periods_max {
                 return Err(PeriodError::TooMany(periods_max));
             }
+            // If no earlier start can be computed, this period takes the rest of the range, so that the loop ends.
             let start = self.start_before(until_us, zone).filter(|start| *start < until_us);
             let from_us = start.unwrap_or(range.from_us).max(range.from_us);
             periods.push(Period { from_us, until_us });
@@ -118,7 +122,7 @@ impl PeriodLength {
         Ok(periods)
     }
 
-    /// The parts of the time `last` before `until_us`, for a report on drift.
+    /// Divides the range that has the length `last` and ends at `until_us`, for a report on drift.
     pub fn for_drift(
         self,
         last: Duration,
@@ -135,6 +139,7 @@ impl PeriodLength {
             Self::Length(length) => return until_us.checked_sub(i64::try_from(length.as_micros()).ok()?),
             Self::Calendar(calendar) => calendar,
         };
+        // The end is exclusive, so a period that ends at midnight belongs to the day before.
         let day = zone.to_datetime(Timestamp::from_microsecond(until_us - 1).ok()?).date();
         let first: Date = match calendar {
             Calendar::Week => {

@@ -77,7 +77,8 @@ impl AlertController {
             peers: cluster.peers.clone(),
             board: Arc::clone(inference.board()),
             reports: Arc::clone(inference.reports()),
-            report_timeout: (inference.traffic_report_interval() * REPORTS_MISSED_MAX).max(REPORT_TIMEOUT_MIN),
+            report_timeout: (inference.traffic_report_interval() * REPORTS_MISSED_MAX)
+                .max(REPORT_TIMEOUT_MIN),
             policies: Mutex::default(),
             leadership_start: Mutex::default(),
             metrics: AlertMetrics::register(registry)?,

@@ -134,7 +134,9 @@ pub(super) fn next(
             _ => Transition::Stay,
         },
         Some((AlertState::Pending, time_in_state, _)) => match evaluation.holds {
-            Some(true) if time_in_state >= timing.held_for => Transition::Become(AlertState::Firing, firing_notice),
+            Some(true) if time_in_state >= timing.held_for => {
+                Transition::Become(AlertState::Firing, firing_notice)
+            }
             Some(false) => Transition::Forget,
             _ => Transition::Stay,
         },

@@ -153,7 +153,8 @@ impl ParsedAlert {
                 episode.state == AlertState::Firing && episode.notice == Some(AlertNotice::IsOver);
             if is_handed_over { None } else { episode.notified_at(detail.index) }
         });
-        let elapsed_since = |since: u64| Duration::from_micros(now.log_time.as_micros().saturating_sub(since));
+        let elapsed_since =
+            |since: u64| Duration::from_micros(now.log_time.as_micros().saturating_sub(since));
         let notified_last =
             stored.zip(episode.as_ref()).map(|(detail, episode)| episode.last_notified(detail));
         let notified_last = if notified_at.is_some() { notified_last } else { None };

@@ -95,7 +95,8 @@ impl Alert {
 fn model_in(only: &str) -> Option<&str> {
     let after_kind = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
     let name = after_kind.unwrap_or(only).split(' ').next()?;
-    let other_kinds = [Per::Node, Per::Rollout, Per::Contact, Per::Job, Per::Token, Per::Automation, Per::Lookup];
+    let other_kinds =
+        [Per::Node, Per::Rollout, Per::Contact, Per::Job, Per::Token, Per::Automation, Per::Lookup];
     let names_other_kind =
         after_kind.is_none() && only.contains(' ') && other_kinds.iter().any(|per| per.name() == name);
     let names_segment = only.contains('=');

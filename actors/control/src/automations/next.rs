@@ -358,7 +358,9 @@ pub(super) fn end_run(
     let reason = shortened(&reason, REASON_CHARACTERS_MAX);
     let was_notified = current.before(run).next().is_some_and(|before| before.run.is_notified);
     let notification = match stage {
-        RunState::Failed if !is_reported && !is_failure_already_reported(current, run, &reason) => Some(RunNotification::Fails),
+        RunState::Failed if !is_reported && !is_failure_already_reported(current, run, &reason) => {
+            Some(RunNotification::Fails)
+        }
         RunState::Done if was_notified => Some(RunNotification::Works),
         _ => None,
     };
@@ -447,7 +449,9 @@ pub(super) fn forecast(
     };
     let model = current.automation.action.push.as_ref().map(|push| push.model.as_str()).unwrap_or_default();
     match step(current, &record, state, now) {
-        RunStep::Push => format!("would push {} of {model}{}", record.run.version, rollout_suffix(&record.run.version)),
+        RunStep::Push => {
+            format!("would push {} of {model}{}", record.run.version, rollout_suffix(&record.run.version))
+        }
         RunStep::Start(name) => format!("would start rollout {name}"),
         RunStep::Wait(reason) => format!("would wait: {reason}"),
         RunStep::End(outcome) => format!("would change nothing: {}", outcome.reason),

@@ -128,7 +128,10 @@ pub(super) fn on_pushed(
 
 /// Returns the previous run if its outcome can be reused when the open run finds the same model. It cannot if that run
 /// failed before its rollout, if a user has started the open run (`again`), or if the automation was edited since.
-fn previous_run_with_reusable_outcome<'a>(current: &'a AutomationState, open: &'a RunRecord) -> Option<&'a AutomationRun> {
+fn previous_run_with_reusable_outcome<'a>(
+    current: &'a AutomationState,
+    open: &'a RunRecord,
+) -> Option<&'a AutomationRun> {
     let last = &current.before(open).next()?.run;
     let is_settled = last.state == RunState::Done || !last.rollout.is_empty();
     (is_settled && !open.run.again && !current.has_changed_since(last)).then_some(last)

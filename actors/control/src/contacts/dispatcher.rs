@@ -207,7 +207,9 @@ impl NotificationDispatcher {
                 let (api, token) = spawn_secret_read(move || Ok((api.read()?, token.read()?))).await?;
                 let url = append_path(&api, &repository.path());
                 let body = repository.body(message);
-                self.http_client.post_following_redirects(&url, &github::headers(&token), body.to_string()).await
+                self.http_client
+                    .post_following_redirects(&url, &github::headers(&token), body.to_string())
+                    .await
             }
             Contact::Email(email) => {
                 let password = email.password.clone();
@@ -294,10 +296,13 @@ impl Controller for NotificationDispatcher {
         let snapshot = Arc::clone(state);
         let leader = self.consensus.node_id();
         let unreadable = tokio::task::spawn_blocking(move || unreadable(&snapshot)).await.unwrap_or_default();
-        let attribute_to_leader = |(revision, reason)| (revision, format!("node {leader}, the leader: {reason}"));
+        let attribute_to_leader =
+            |(revision, reason)| (revision, format!("node {leader}, the leader: {reason}"));
         let unreadable = unreadable.into_iter().map(attribute_to_leader).collect();
-        let facts =
-            self.with_reports_of_other_nodes(state, ContactFacts { unreadable, now: now(), ..ContactFacts::default() });
+        let facts = self.with_reports_of_other_nodes(
+            state,
+            ContactFacts { unreadable, now: now(), ..ContactFacts::default() },
+        );
         let obsolete_deliveries = contact_status::obsolete_deliveries(all_of::<Contact>(state), &facts);
         let obsolete_deliveries = set_details(&obsolete_deliveries);
         set_statuses(&contact_status::changes(all_of::<Contact>(state), &facts))

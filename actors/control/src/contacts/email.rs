@@ -131,7 +131,8 @@ impl Email {
         let from: Mailbox = self.from.parse()?;
         let domain = from.email.domain().to_owned();
         let mail_id = |key: &str| {
-            let sanitize = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '.' | '-') { c } else { '_' };
+            let sanitize =
+                |c: char| if c.is_ascii_alphanumeric() || matches!(c, '.' | '-') { c } else { '_' };
             format!("<starling.{}@{domain}>", key.chars().map(sanitize).collect::<String>())
         };
         let thread = mail_id(&format!("{cluster}.{}", message.about));

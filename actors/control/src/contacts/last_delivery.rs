@@ -119,7 +119,8 @@ pub(super) fn changed(
 ) -> Option<DetailUpdate> {
     let delivery = LastDelivery::new(recipient, current, message, outcome);
     let stored = LastDelivery::from_contact(current).map(|(stored, _)| stored);
-    let is_assumed_working = ContactStatus::new(current).is_none_or(|status| status.state != ContactState::Failing);
+    let is_assumed_working =
+        ContactStatus::new(current).is_none_or(|status| status.state != ContactState::Failing);
     let has_verdict_changed = match delivery.verdict(current) {
         None => false,
         Some(verdict) => match stored.as_ref().and_then(|stored| stored.verdict(current)) {

@@ -99,7 +99,11 @@ impl Queue {
             .filter(|message| message.condition == SubjectState::Problem)
             .map(|message| &message.about)
             .collect();
-        let resolved = self.notifications.iter().skip(from).filter(|(notification, _)| is_alert_resolution(notification));
+        let resolved = self
+            .notifications
+            .iter()
+            .skip(from)
+            .filter(|(notification, _)| is_alert_resolution(notification));
         let resolved = resolved.map(|(notification, _)| &notification.message.about);
         let resolved: Vec<String> = resolved.filter(|about| started.contains(about)).cloned().collect();
         let before = self.notifications.len();
@@ -257,7 +261,8 @@ mod tests {
     fn an_end_finds_room_where_nothing_else_does() {
         let mut outbox = Outbox::default();
         let now = Instant::now();
-        let waits = (0..WAITING_PER_RECEIVER_MAX as u64).all(|index| outbox.add(notification(index, SLOW), now));
+        let waits =
+            (0..WAITING_PER_RECEIVER_MAX as u64).all(|index| outbox.add(notification(index, SLOW), now));
         assert!(waits && !outbox.add(notification(1_000, SLOW), now));
         let end = Notification { message: example(SubjectState::Over), ..notification(1_001, SLOW) };
         assert!(outbox.add(end, now));

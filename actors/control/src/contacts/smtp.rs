@@ -54,7 +54,9 @@ impl SmtpServer<'_> {
             started.map_err(|_| DeliveryError::TimedOut(TIMEOUT))??;
         if has_accepted_recipient {
             let reply = tokio::time::timeout(ACCEPT_TIMEOUT, connection.message(&mail)).await;
-            reply.map_err(|_| DeliveryError::Unanswered(ACCEPT_TIMEOUT))?.map_err(|error| delivery_error(&error))?;
+            reply
+                .map_err(|_| DeliveryError::Unanswered(ACCEPT_TIMEOUT))?
+                .map_err(|error| delivery_error(&error))?;
         }
         let _ = tokio::time::timeout(QUIT_TIMEOUT, connection.quit()).await;
         Ok((missed, has_accepted_recipient))

@@ -119,7 +119,8 @@ impl Boots {
         let has_changed = decided > boot_record.decided;
         boot_record.decided = boot_record.decided.max(decided);
         let is_due = boot_record.marks.last().is_none_or(|(last, marked_sequence)| {
-            now.as_micros() >= last.as_micros() + mark_interval_micros && boot_record.decided > *marked_sequence
+            now.as_micros() >= last.as_micros() + mark_interval_micros
+                && boot_record.decided > *marked_sequence
         });
         if is_due {
             boot_record.marks.push((now, boot_record.decided));

@@ -125,7 +125,9 @@ impl RewardRule {
             RewardInput::Label(label) => {
                 let reward = self.reward_for_label(label)?;
                 let with_label_value = |error| format!("the label counts for {reward}: {error}");
-                return self.within_bounds(reward).map_err(|error| NoReward::OutOfRange(with_label_value(error)));
+                return self
+                    .within_bounds(reward)
+                    .map_err(|error| NoReward::OutOfRange(with_label_value(error)));
             }
             RewardInput::Number(number) if !number.is_finite() => {
                 return Err(NoReward::Invalid(format!("{number} is not a finite number")));

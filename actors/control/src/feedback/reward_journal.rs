@@ -424,7 +424,8 @@ impl<D: FileStore> RewardJournal<D> {
     ) -> Result<PendingReceipt, SegmentError> {
         let key = key_of(feedback);
         let (age, counted, reward_state) = self.decision_facts(feedback, &key, context)?;
-        let record_with = |verdict| StoredFeedback::new(feedback, verdict, context.unix_micros).without_values();
+        let record_with =
+            |verdict| StoredFeedback::new(feedback, verdict, context.unix_micros).without_values();
         let without_delta = |receipt| Ok(PendingReceipt { receipt, delta: None });
         let was_served = feedback.item.and_then(|item| (context.has_served)(&feedback.decision, item));
         let verdict = evaluate_feedback(feedback, age, counted, reward_state, context.ledger)

@@ -71,7 +71,9 @@ impl ArmLookup for StateLedger {
         let not_in_experiment = |reason: &str| Err(NoCredit::NotInExperiment(reason.to_owned()));
         // The reward counts only if the rollout uses rewards, and has itself chosen the version for this request.
         let Some(rule) = &learner.rule else {
-            return not_in_experiment(&format!("rollout '{name}', which owned the route then, learns from no rewards"));
+            return not_in_experiment(&format!(
+                "rollout '{name}', which owned the route then, learns from no rewards"
+            ));
         };
         if decision.rule.is_some() {
             return not_in_experiment("a rule of the route decided, and no experiment");
@@ -100,7 +102,8 @@ impl ArmLookup for StateLedger {
             .map(|(missing, drawn)| drawn.at().plus_micros(missing.after.as_micros()));
         Ok(Credit {
             closes_at,
-            needs_request: missing.is_some() || (metric == PRIMARY && counts_requests_by_arm(&learner.rollout)),
+            needs_request: missing.is_some()
+                || (metric == PRIMARY && counts_requests_by_arm(&learner.rollout)),
             rollout: Arc::clone(name),
             started_at: learner.rollout.started_at,
             arm,
@@ -134,7 +137,8 @@ impl ArmLookup for StateLedger {
         let counts_this_assignment = |learner: &&Learner| {
             learner.rollout.missing_by_unit().is_some() && learner.rollout.stratum_at(draw.epoch).is_some()
         };
-        let Learner { rollout, name, .. } = self.learners(draw.model_id)?.iter().find(counts_this_assignment)?;
+        let Learner { rollout, name, .. } =
+            self.learners(draw.model_id)?.iter().find(counts_this_assignment)?;
         let AssignmentCell { epoch, arm, at, cluster, .. } = *draw;
         let started_at = rollout.started_at;
         let slice = rollout.slice_of(at);

@@ -141,7 +141,9 @@ async fn read_credits(
     // Takes the index of a delta that should have been read by now. If the read position `next` has not passed it, the
     // history has lost that delta, and the nodes whose credits it may have contained are returned.
     let nodes_with_gap = |delta_index: Option<LogIndex>, next: LogIndex| {
-        let is_missing = |node: &&NodeId| delta_index.is_some_and(|delta_index| delta_index >= first_unread_index(node).max(next));
+        let is_missing = |node: &&NodeId| {
+            delta_index.is_some_and(|delta_index| delta_index >= first_unread_index(node).max(next))
+        };
         nodes.iter().filter(is_missing).copied().collect::<Vec<_>>()
     };
     // Nodes that were not followed before start with a gap, because their early deltas may have expired.

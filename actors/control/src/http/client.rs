@@ -152,7 +152,8 @@ impl Client {
     async fn open(&self, request: &Request, start: &Url) -> Result<(Url, http::Response<Body>), HttpError> {
         let mut url = start.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let response = Box::pin(self.exchange(request, &url)).await.map_err(|kind| error_at(&url, kind))?;
+            let response =
+                Box::pin(self.exchange(request, &url)).await.map_err(|kind| error_at(&url, kind))?;
             let status = response.status();
             if status.is_success() {
                 return Ok((url, response));
@@ -161,7 +162,9 @@ impl Client {
                 if status.is_redirection() { headers::text(response.headers(), LOCATION) } else { None };
             let next = location.and_then(|location| url.join(location).ok());
             match next {
-                Some(next) if may_follow_redirect(request, status, &next) => url = resolve(&url, next.as_str())?,
+                Some(next) if may_follow_redirect(request, status, &next) => {
+                    url = resolve(&url, next.as_str())?
+                }
                 next => return Err(read_rejection(request, &url, response, next.as_ref()).await),
             }
         }
@@ -174,7 +177,8 @@ impl Client {
         let (key, transport) = self.transport(url).await?;
         let response = timeout(request.timeout, transport.send(request.to(url))).await;
         let response = response.unwrap_or(Err(ErrorKind::Timeout(request.timeout)));
-        let uses_certificate_files = key.presents_certificate || (key.is_https && self.options.ca_file.is_some());
+        let uses_certificate_files =
+            key.presents_certificate || (key.is_https && self.options.ca_file.is_some());
         if response.is_err() && uses_certificate_files {
             // The certificate files may have been renewed, so the next call reads them again.
             self.transports.lock().await.remove(&key);

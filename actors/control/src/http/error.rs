@@ -127,7 +127,8 @@ impl HttpRejection {
         let mentions_limit = message.to_ascii_lowercase().contains("rate limit");
         let is_rate_limit = status == StatusCode::TOO_MANY_REQUESTS
             || (is_forbidden && (requested_pause.is_some() || mentions_limit));
-        let retry_after = requested_pause.or_else(|| (is_forbidden && is_rate_limit).then_some(RATE_LIMIT_PAUSE));
+        let retry_after =
+            requested_pause.or_else(|| (is_forbidden && is_rate_limit).then_some(RATE_LIMIT_PAUSE));
         let content_type = headers::text(head, CONTENT_TYPE).unwrap_or_default().to_owned();
         let body = scrubbed(&body, secrets);
         Self {

@@ -136,9 +136,10 @@ impl Request {
     pub(super) fn to(&self, url: &Url) -> reqwest::Request {
         let mut request = reqwest::Request::new(self.method.clone(), url.clone());
         if !self.added_query.is_empty() && *url == self.url {
-            let query = url
-                .query()
-                .map_or_else(|| self.added_query.clone(), |existing| format!("{existing}&{}", self.added_query));
+            let query = url.query().map_or_else(
+                || self.added_query.clone(),
+                |existing| format!("{existing}&{}", self.added_query),
+            );
             request.url_mut().set_query(Some(&query));
         }
         let is_own_origin = url.origin() == self.url.origin();

@@ -61,12 +61,22 @@ impl Transport {
             Some(proxy) if proxy.uri().scheme_str().is_some_and(|scheme| scheme.starts_with("socks")) => {
                 let connector = HttpsConnector::from((SocksConnector(proxy), tls));
                 let mut builder = legacy::Client::builder(TokioExecutor::new());
-                builder.http2_only(http2_only).pool_max_idle_per_host(idle_connections).pool_idle_timeout(idle_timeout);
+                builder
+                    .http2_only(http2_only)
+                    .pool_max_idle_per_host(idle_connections)
+                    .pool_idle_timeout(idle_timeout);
                 Pool::Socks(Box::new(builder.build(connector)))
             }
             proxy => Pool::Reqwest(
-                reqwest_client(proxy.as_ref(), tls, connect_timeout, http2_only, idle_connections, idle_timeout)
-                    .map_err(|error| ErrorKind::Configuration(innermost(&error.without_url()).to_string()))?,
+                reqwest_client(
+                    proxy.as_ref(),
+                    tls,
+                    connect_timeout,
+                    http2_only,
+                    idle_connections,
+                    idle_timeout,
+                )
+                .map_err(|error| ErrorKind::Configuration(innermost(&error.without_url()).to_string()))?,
             ),
         };
         Ok(Self { pool, proxy: proxy_address, connect_timeout })
@@ -112,7 +122,10 @@ impl Transport {
             AlertDescription::CertificateUnknown,
             AlertDescription::UnknownCA,
         ];
-        if client_certificate_alerts.into_iter().any(|alert| cause.contains(&rustls::Error::AlertReceived(alert).to_string())) {
+        if client_certificate_alerts
+            .into_iter()
+            .any(|alert| cause.contains(&rustls::Error::AlertReceived(alert).to_string()))
+        {
             return ErrorKind::ClientCertificate(cause);
         }
         match &self.proxy {

@@ -66,8 +66,10 @@ impl InferenceLogInner {
             let inputs =
                 (declared.revision, missing.iter().map(|version| version.ordinal).collect::<Vec<_>>());
             // Skip the model while it is backing off after a failure with the same inputs.
-            let mut last_failure = failures.remove(&model.id).filter(|last_failure| last_failure.inputs == inputs);
-            if let Some(waiting) = last_failure.take_if(|last_failure| Instant::now() < last_failure.retry_at) {
+            let mut last_failure =
+                failures.remove(&model.id).filter(|last_failure| last_failure.inputs == inputs);
+            if let Some(waiting) = last_failure.take_if(|last_failure| Instant::now() < last_failure.retry_at)
+            {
                 failures.insert(model.id, waiting);
                 continue;
             }
@@ -91,8 +93,10 @@ impl InferenceLogInner {
                 }
                 Err(reason) => {
                     let pause = self.config.interval;
-                    let mut backoff =
-                        last_failure.map_or_else(|| Backoff::new(pause, pause * RETRY_INTERVALS_MAX), |last_failure| last_failure.backoff);
+                    let mut backoff = last_failure.map_or_else(
+                        || Backoff::new(pause, pause * RETRY_INTERVALS_MAX),
+                        |last_failure| last_failure.backoff,
+                    );
                     let retry_at = Instant::now() + backoff.next_wait();
                     failures.insert(model.id, FailedSample { inputs, retry_at, backoff });
                     Some(reason.to_string())

@@ -117,7 +117,9 @@ impl InferenceLogInner {
     /// Whether no member has a background any more, as after a restored backup.
     pub(super) async fn is_lost(&self, sha256: &str) -> bool {
         let (_, unreachable_nodes) = self.others();
-        !self.background_path(sha256).is_file() && unreachable_nodes.is_empty() && self.read_background(sha256).await.is_err()
+        !self.background_path(sha256).is_file()
+            && unreachable_nodes.is_empty()
+            && self.read_background(sha256).await.is_err()
     }
 
     /// Returns a background, if need be from another node. The error says why there is none.
@@ -306,7 +308,8 @@ impl InferenceLogInner {
                 // `take` reads the file back without the rows that match the filter.
                 let rows_to_erase = Some(self.which(condition.to_owned()));
                 let remaining =
-                    take(file.path(), rows_to_erase, recorded_inputs(&state, model.name.as_str(), version)).await?;
+                    take(file.path(), rows_to_erase, recorded_inputs(&state, model.name.as_str(), version))
+                        .await?;
                 if remaining.decisions.len() == before.decisions.len() {
                     continue;
                 }

@@ -71,8 +71,11 @@ impl InferenceLogInner {
     /// Brings the chosen tables of all copies up to date.
     pub(super) async fn copy_others(&self, choice: &TableChoice, notes: &mut Vec<String>) -> CopyReport {
         let (reachable, unreachable_nodes) = self.others();
-        notes
-            .extend(unreachable_nodes.values().map(|problem| format!("{problem}: some or all of its rows are missing")));
+        notes.extend(
+            unreachable_nodes
+                .values()
+                .map(|problem| format!("{problem}: some or all of its rows are missing")),
+        );
         let copy = |node: NodeId| async move { (node, self.update_copy(node, choice).await) };
         // Non-voting nodes have no files to copy, but the call makes them pass on their journals. This node
         // may be the receiver, so it must hold no lock meanwhile.

@@ -70,7 +70,8 @@ impl InferenceLog {
         let copied = self.record.bring_up_to_date(&TableChoice::only([&model]), &mut notes).await;
         let tables = copied.tables(&model);
         let until = question.until_unix_us.unwrap_or_else(|| jiff::Timestamp::now().as_microsecond());
-        let baseline_micros = if let Baseline::Earlier(length) = question.baseline { micros(length) } else { 0 };
+        let baseline_micros =
+            if let Baseline::Earlier(length) = question.baseline { micros(length) } else { 0 };
         let from = until.saturating_sub(micros(question.last)).saturating_sub(baseline_micros);
         notes.extend(self.record.note_on_losses(&[&model], &(from..until)));
         work(&LogWork::CompareDrift { model, tables, question, out: out.clone() }).await?;
@@ -183,8 +184,9 @@ async fn run_drift_checks(inference_log: Arc<InferenceLogInner>, checks: Arc<Dri
         }
         let mut watched = Vec::from_iter(watched);
         // Models with an alert come first, and then those whose last check is the oldest.
-        watched
-            .sort_by_key(|(id, watch)| (!watch.has_alert, checks.with_checks(|checks| Some(checks.get(id)?.at))));
+        watched.sort_by_key(|(id, watch)| {
+            (!watch.has_alert, checks.with_checks(|checks| Some(checks.get(id)?.at)))
+        });
         let started = Instant::now();
         let mut has_checked_without_alert = false;
         for (model_id, Watch { model, has_alert }) in watched {
@@ -198,8 +200,11 @@ async fn run_drift_checks(inference_log: Arc<InferenceLogInner>, checks: Arc<Dri
             let (reference, spec) =
                 stored.map(|(revision, spec)| (revision, json!(spec).to_string())).unzip();
             let is_recent = |check: &Check| {
-                let intervals =
-                    if check.is_incomplete { check.intervals_until_next.min(INTERVALS_AFTER_FAILURE) } else { check.intervals_until_next };
+                let intervals = if check.is_incomplete {
+                    check.intervals_until_next.min(INTERVALS_AFTER_FAILURE)
+                } else {
+                    check.intervals_until_next
+                };
                 check.reference == reference && check.at.elapsed() < inference_log.config.interval * intervals
             };
             if checks.with_checks(|checks| checks.get(&model_id).is_some_and(is_recent)) {
@@ -226,7 +231,9 @@ async fn run_drift_checks(inference_log: Arc<InferenceLogInner>, checks: Arc<Dri
             // Schedule the next check, and store the result.
             let intervals_until_next = checks.with_checks(|checks| match checks.get(&model_id) {
                 _ if reference.is_none() => INTERVALS_BETWEEN_CHECKS,
-                Some(last) if last.reference == reference => (last.intervals_until_next * 2).min(INTERVALS_BETWEEN_CHECKS),
+                Some(last) if last.reference == reference => {
+                    (last.intervals_until_next * 2).min(INTERVALS_BETWEEN_CHECKS)
+                }
                 _ => 1,
             });
             let check = Check { at: Instant::now(), reference, intervals_until_next, found, is_incomplete };

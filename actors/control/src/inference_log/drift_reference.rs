@@ -276,7 +276,8 @@ pub(super) fn orphans(state: &State) -> Vec<&Resource> {
     let mut names_of_existing_versions = BTreeSet::new();
     for model in state.models.iter() {
         let labels = model.versions.values().map(|version| version.label.as_str());
-        names_of_existing_versions.extend(labels.map(|label| DriftReference::name_of(model.name.as_str(), label)));
+        names_of_existing_versions
+            .extend(labels.map(|label| DriftReference::name_of(model.name.as_str(), label)));
     }
     references.filter(|reference| !names_of_existing_versions.contains(reference.key.name.as_str())).collect()
 }

@@ -82,7 +82,8 @@ impl InferenceLog {
         // Find the matching rows on all reachable members. Non-voting nodes go first, because they pass their journals
         // on to the ordinary ones.
         let (reachable, mut problems) = inner.others();
-        let (non_voting, ordinary) = inner.non_voting_first([this_node].into_iter().chain(reachable).collect());
+        let (non_voting, ordinary) =
+            inner.non_voting_first([this_node].into_iter().chain(reachable).collect());
         let mut members = [non_voting, ordinary].concat();
         let mut copies = inner.copies_on(&members).await;
         let mut matched = inner.find_everywhere(&mut members, model, &condition, &mut problems).await?;
@@ -479,7 +480,8 @@ mod tests {
             (new, Some(Stamps::new())),
             (unreachable_nodes, copy(1)),
         ]);
-        let now = HeldCopies::from([(same, copy(1)), (newer, copy(2)), (new, copy(1)), (unreachable_nodes, None)]);
+        let now =
+            HeldCopies::from([(same, copy(1)), (newer, copy(2)), (new, copy(1)), (unreachable_nodes, None)]);
         assert_eq!(changed_holders(&before, &now, |_| true), [newer, new, unreachable_nodes]);
         assert_eq!(changed_holders(&before, &now, |source| *source != removed), [unreachable_nodes]);
     }

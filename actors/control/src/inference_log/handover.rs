@@ -1,5 +1,8 @@
 //! Hands the inference log of a leaving node to a member that stays, its custodian, which copies the node's tables one
 //! last time. A [`CopyStamp`] (a boot number and a time) identifies how recent such a copy is.
+//!
+//! The leaving node is sealed first, which means that it accepts no further rows. An erasure is a request to delete
+//! logged rows, which every node must receive. `self.record` is the shared state of this node's inference log.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +27,8 @@ use super::transfer::{CopyError, client};
 use super::{journal, peers};
 use crate::peer_health::{staying, while_healthy};
 
-/// An older node copies until its disk is full, and only then refuses.
+/// From this level on, a node refuses a copy in advance if it lacks the disk space. A node of an earlier release copies
+/// until its disk is full, and only then refuses.
 const EARLY_REFUSAL_SINCE: FeatureLevel = FeatureLevel::new(19);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -64,12 +68,14 @@ pub struct LogHoldings {
 }
 
 impl InferenceLog {
-    /// Whether a model logs, or this node has rows from earlier. True if that cannot be found out.
+    /// Whether any model is logged now, or this node still has rows that were logged earlier. Returns true if the disk
+    /// cannot be read.
     pub fn has_data(&self) -> bool {
         self.record.has_data().unwrap_or(true)
     }
 
-    /// Does most of the work of [`Self::hand_over`] while the node still logs, and fails where that would.
+    /// Does most of the work of [`Self::hand_over`] while the node still logs. Fails for the same reasons as the
+    /// handover itself would.
     pub async fn copy_ahead(&self) -> Result<(), HandoverError> {
         self.record.copy_to_custodian().await?;
         self.record.check_nothing_is_left()
@@ -86,7 +92,7 @@ impl InferenceLog {
         record.journal.close().await;
         let stamp = record.next_stamp();
         record.copy_to_custodian().await?;
-        // If this fails, the erasure is left, and is reported.
+        // An erasure that cannot be sent stays pending, and the check below reports it.
         let _ = record.send_pending_erasures().await;
         record.check_nothing_is_left()?;
         Ok(stamp)
@@ -102,6 +108,7 @@ impl InferenceLog {
         self.record.has_outdated_handover(&self.record.consensus.applied().state)
     }
 
+    /// Finds out whether `member` has handed over, and how recent the other members' copies of its tables are.
     pub async fn holdings_of(&self, member: NodeId) -> Result<LogHoldings, InferenceLogError> {
         let record = &self.record;
         let me = self.record.consensus.node_id();
@@ -112,7 +119,7 @@ impl InferenceLog {
         let handed_over = state.members.handovers.stamp(member);
         let needs_copy = record.config.location.is_none()
             && !state.members.get(member).is_some_and(|it| is_non_voting(it));
-        let query = |holder: NodeId| async move {
+        let stamps_on = |holder: NodeId| async move {
             if holder == me {
                 record.stamps_of(member)
             } else {
@@ -121,7 +128,7 @@ impl InferenceLog {
         };
         let newest_copy = if needs_copy && handed_over.is_some() {
             let holders = staying(&state, &health, me, member).into_iter();
-            join_all(holders.map(query)).await.into_iter().flatten().map(|it| it.all).max()
+            join_all(holders.map(stamps_on)).await.into_iter().flatten().map(|stamps| stamps.all).max()
         } else {
             None
         };
@@ -140,11 +147,11 @@ impl InferenceLogInner {
     /// Whether this node's disk has tables that no query could copy from elsewhere.
     fn has_local_tables(&self) -> io::Result<bool> {
         let Some(own) = self.own_tables() else { return Ok(false) };
-        let kept = self.kept_copies()?.into_keys().map(|node| self.copy_of(node));
-        Ok(kept.chain([own]).any(|folder| has_tables(&folder)))
+        let irreplaceable_copies = self.kept_copies()?.into_keys().map(|node| self.copy_of(node));
+        Ok(irreplaceable_copies.chain([own]).any(|folder| has_tables(&folder)))
     }
 
-    /// Runs at every interval of the journal, so that a large log is copied long before the stop.
+    /// Called each time the journal is flushed, so that a large inference log is copied long before the node stops.
     pub(super) async fn copy_while_draining(&self) -> Result<(), HandoverError> {
         let state = self.consensus.applied().state;
         let is_draining = state.members.get(self.consensus.node_id()).is_some_and(|me| me.draining);
@@ -154,26 +161,31 @@ impl InferenceLogInner {
         Ok(())
     }
 
+    /// Flushes the journal, and asks the staying members in turn to copy this node's tables, until one has the space.
     async fn copy_to_custodian(&self) -> Result<(), HandoverError> {
         self.write().await?;
         let me = self.consensus.node_id();
         let state = self.consensus.applied().state;
         let keeps_tables = self.own_tables().is_some() && !self.forwards_journal();
-        if state.cluster.feature_level < HANDOVER_SINCE || !(keeps_tables || self.has_local_tables()?) {
+        let supports_handover = state.cluster.feature_level >= HANDOVER_SINCE;
+        let should_copy = supports_handover && (keeps_tables || self.has_local_tables()?);
+        if !should_copy {
             return Ok(());
         }
         let health = self.peers.health().borrow().clone();
         let mut refusals = Vec::new();
-        for to in staying(&state, &health, me, me) {
+        let leaving = me;
+        for to in staying(&state, &health, me, leaving) {
             let is_older =
                 state.members.get(to).is_none_or(|member| member.max_feature_level < EARLY_REFUSAL_SINCE);
+            // Another node has found the copy too large, so it might fill the disk of a node that cannot refuse early.
             if is_older && !refusals.is_empty() {
                 continue;
             }
             let text = |reason: &str| format!("node {to} has not copied the inference log: {reason}");
             let failed = |reason: String| HandoverError::Failed(text(&reason));
             let mut client = client(&self.peers, to).map_err(failed)?;
-            // Each file of the copy has a time limit of its own.
+            // The call needs no timeout, because the transfer of each file has its own.
             let call = client.take_over(TakeOverRequest { node_id: me.get() });
             match while_healthy(&self.peers, to, Box::pin(call)).await.map_err(failed)? {
                 Ok(_) => return Ok(()),
@@ -194,7 +206,7 @@ impl InferenceLogInner {
         )))
     }
 
-    /// Checks for data that exists only on this node, and that a copy of its tables lacks.
+    /// Fails if this node has data outside its tables, which the custodian's copy would therefore lack.
     fn check_nothing_is_left(&self) -> Result<(), HandoverError> {
         let unwritten = self.unwritten()?;
         let reason = if let Some(segment) = unwritten.iter().find(|segment| journal::is_quarantined(segment))
@@ -216,17 +228,20 @@ impl InferenceLogInner {
         let _transferring = self.transferring.lock().await;
         self.keep_copy_of(leaving);
         let listing = {
-            // A non-voting node may send its journal here during the call.
+            // A non-voting node may forward its journal to this node during `update_copy`. To avoid a deadlock with
+            // that write, `copying` is locked only if the leaving node is an ordinary one.
             let (non_voting, _) = self.non_voting_first(vec![leaving]);
             let is_ordinary = non_voting.is_empty();
             let _copying = if is_ordinary { Some(self.copying.lock().await) } else { None };
             self.update_copy(leaving, &TableChoice::All).await?
         };
+        // Fetch the copies that the leaving node holds of other nodes' tables.
         let offered = stamps_from_wire(&listing.copies);
         for (node, stamps) in &offered {
             self.keep_copy_of(*node);
             self.adopt(leaving, *node, stamps, &TableChoice::All).await?;
         }
+        // Make all copies durable. `keep_copy_of` prevents deletion only for a limited time, so it is called again.
         for node in offered.into_keys().chain([leaving]) {
             self.keep_copy_of(node);
             sync_all(self.copy_of(node)).await?;

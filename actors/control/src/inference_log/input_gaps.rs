@@ -1,5 +1,8 @@
 //! Gives the inputs of a request their declared types, and keeps the positions of their missing values for the
 //! inference log. A gap is a missing value.
+//!
+//! An input with packed lists is a BYTES tensor in which each element encodes the list of one row, so that the lists
+//! can differ in length.
 
 use std::collections::HashMap;
 
@@ -24,8 +27,10 @@ pub(super) struct MissingValues<'a> {
 }
 
 impl<'a> MissingValues<'a> {
-    /// Also returns all inputs, in the order of the request. A missing value is a zero or an empty string in
-    /// them.
+    /// Finds the missing values in the inputs of a request. `declared` gives the declared type for an input's name.
+    ///
+    /// Also returns all input tensors, in the order of the request. In these tensors, a zero or an empty string stands
+    /// in for each missing value.
     pub(super) fn new(
         request: &'a ModelInferRequest,
         declared: impl Fn(&str) -> Option<DataType>,
@@ -60,7 +65,7 @@ impl<'a> MissingValues<'a> {
         Self { positions: positions.collect(), lengths: HashMap::new() }
     }
 
-    /// Takes the missing strings out of the outputs for a table.
+    /// Removes the markers of missing strings from the outputs of a batch job, and returns their positions.
     pub(super) fn take_from(outputs: &mut [(&'a str, MessageTensor<'a>)]) -> Self {
         let mut positions = HashMap::new();
         for (name, tensor) in outputs {
@@ -73,7 +78,8 @@ impl<'a> MissingValues<'a> {
         Self { positions, lengths: HashMap::new() }
     }
 
-    /// Gives the cells of a file the categories that the model got for them.
+    /// Replaces text cells that came from a file with the categories that they were resolved to for the model, as
+    /// listed in `notes`. A cell that was resolved to a missing value becomes a gap.
     pub(super) fn resolve_cells(&mut self, tensors: &mut [(&'a str, MessageTensor<'a>)], notes: &RunNotes) {
         let resolved = resolved_cells::read(&notes.resolved_cells);
         for (name, tensor) in tensors {
@@ -82,11 +88,13 @@ impl<'a> MissingValues<'a> {
             let mut cells = Vec::with_capacity(raw.len());
             for (position, cell) in bytes_elements::slices(raw).enumerate() {
                 // `None`: the cell stays as it is. `Some(None)`: the model got a missing value.
-                let matching = str::from_utf8(cell).ok().and_then(|cell| replaced.get(cell));
-                gaps.extend((matching == Some(&None)).then_some(position));
+                let replacement = str::from_utf8(cell).ok().and_then(|cell| replaced.get(cell));
+                if replacement == Some(&None) {
+                    gaps.push(position);
+                }
                 bytes_elements::push(
                     &mut cells,
-                    matching.map_or(cell, |it| it.as_deref().unwrap_or_default().as_bytes()),
+                    replacement.map_or(cell, |it| it.as_deref().unwrap_or_default().as_bytes()),
                 );
             }
             gaps.sort_unstable();
@@ -98,7 +106,7 @@ impl<'a> MissingValues<'a> {
         self.lengths.contains_key(name)
     }
 
-    /// The most rows that an input with packed lists has.
+    /// The largest number of rows among the inputs with packed lists.
     pub(super) fn list_rows(&self) -> usize {
         self.lengths.values().map(Vec::len).max().unwrap_or_default()
     }
@@ -117,6 +125,7 @@ impl<'a> MissingValues<'a> {
 }
 
 /// Gives inputs the values that the model got: bytes instead of MLflow's base64, and times instead of Feast's seconds.
+/// `times` has the names of the inputs that hold such seconds.
 pub(super) fn decode(
     tensors: &mut [(&str, MessageTensor<'_>)],
     request: &ModelInferRequest,
@@ -137,8 +146,8 @@ pub(super) fn decode(
     }
 }
 
-/// Leaves the elements of all rows in the tensor, or no contents if it is malformed. Returns the length of each row,
-/// and the positions of missing strings.
+/// Replaces the packed lists in `tensor` with the elements of all rows, one row after the other. Returns the length of
+/// each row, and the positions of missing strings. If the tensor is malformed, removes its contents and returns `None`.
 fn unpack_lists(tensor: &mut MessageTensor<'_>, packing: Packing) -> Option<(Vec<i64>, Vec<usize>)> {
     let packed = tensor.raw.take()?;
     if tensor.data_type() != Some(DataType::Bytes) {

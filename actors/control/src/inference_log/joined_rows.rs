@@ -1,5 +1,7 @@
-//! Joins consecutive requests of one row into one entry of the journal, with a tensor for each column. The rules of
-//! the inference log, and the move into the tables, then handle each column once instead of once for each request.
+//! Joins consecutive single-row requests into one entry of the journal, with a tensor for each column. Redacting the
+//! values and writing them to the tables is then done once for each column, instead of once for each request.
+//!
+//! Besides inputs and outputs, an entry has pass-through fields (`kept`), which are logged but are no model inputs.
 
 use std::sync::Arc;
 
@@ -20,7 +22,8 @@ pub(super) const JOINED_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// Keeps an entry far below the largest record of the journal.
 const JOINED_BYTES_MAX: u64 = 4 << 20;
 
-/// Returns the entries with the number of predictions in each. The entries of one model stay in their order.
+/// Builds the journal entries, joining requests where possible. Returns each entry with its number of predictions. The
+/// predictions of one model stay in their order. Shadow predictions are never joined, and come last.
 pub(super) fn entries(
     all: Vec<CaptureEntry>,
     hasher: &Hasher,
@@ -30,14 +33,15 @@ pub(super) fn entries(
     // The positions in `runs` of the last run of each model.
     let mut last_runs = std::collections::HashMap::<u64, usize>::new();
     let mut shadows = Vec::new();
-    for noted in all {
-        let bytes = noted.bytes();
-        let CaptureEntry::Prediction(captured) = noted else {
-            shadows.push((entry(noted, hasher, cache), 1));
+    for capture_entry in all {
+        let bytes = capture_entry.bytes();
+        let CaptureEntry::Prediction(captured) = capture_entry else {
+            shadows.push((entry(capture_entry, hasher, cache), 1));
             continue;
         };
+        // For a model without a run, the position is past the end, so that a new run starts below.
         let last = last_runs.entry(captured.decision.model_id).or_insert(runs.len());
-        match runs.get_mut(*last).filter(|run| run.takes(&captured, bytes, cache)) {
+        match runs.get_mut(*last).filter(|run| run.can_join(&captured, bytes, cache)) {
             Some(run) => {
                 run.bytes += bytes;
                 run.requests.push(*captured);
@@ -60,18 +64,20 @@ struct Run {
 
 impl Run {
     /// Whether `next` can be joined with the requests collected so far.
-    fn takes(&self, next: &Captured, bytes: u64, cache: &mut RulesCache) -> bool {
+    fn can_join(&self, next: &Captured, bytes: u64, cache: &mut RulesCache) -> bool {
         let first = &self.requests[0];
         let (Some(own), Some(other)) = (columns(first), columns(next)) else { return false };
         let [inputs, _] = own;
         let is_same =
             |captured: &[Column], other: &[Column]| std::ptr::eq(captured, other) || captured == other;
+        // All requests of a run have the same columns, so conversions are checked only when the second one joins.
+        let is_conversion_checked = self.requests.len() > 1;
         Arc::ptr_eq(&first.version, &next.version)
             && Arc::ptr_eq(&first.rules, &next.rules)
             && first.mapped == next.mapped
             && self.bytes + bytes <= JOINED_BYTES_MAX
             && own.into_iter().zip(other).all(|(own, other)| is_same(own, other))
-            && (self.requests.len() > 1
+            && (is_conversion_checked
                 || needs_no_conversion(first, inputs, cache.get(&first.rules, &first.version)))
     }
 
@@ -84,16 +90,25 @@ impl Run {
         let request = MessageCopy::join(self.requests.iter().map(|captured| &captured.request)).take_inputs();
         let response =
             MessageCopy::join(self.requests.iter().filter_map(|captured| captured.response.as_ref()));
+        let response = response.into_response();
+        let ranked_candidates = None;
         let values =
-            redactor.values(version, &request, Some(&response.into_response()), &RunNotes::default(), None);
+            redactor.values(version, &request, Some(&response), &RunNotes::default(), ranked_candidates);
+        // Leave out the inputs that a stream has computed from redacted fields.
         let Prediction { inputs, outputs, kept, .. } = redactor.without_mapped(&self.requests[0], values);
-        let requests = self.requests.iter().map(|captured| without_values(captured, 1, &redactor)).collect();
+        let rows_per_request = 1;
+        let requests = self
+            .requests
+            .iter()
+            .map(|captured| without_values(captured, rows_per_request, &redactor))
+            .collect();
         let joined = JoinedPredictions { requests, inputs, outputs, kept };
         (Entry { entry: Some(OneOf::Joined(joined)) }, self.requests.len() as u64)
     }
 }
 
-/// The inputs and the outputs of an answered request of one row, unless it is ranked or its values have to be decoded.
+/// Returns the input columns and the output columns of a single-row request. Returns `None` if the request cannot be
+/// joined, for example because it has no response, was ranked, or has values that must be decoded.
 fn columns(captured: &Captured) -> Option<[&[Column]; 2]> {
     let response = captured.response.as_ref()?;
     let is_plain = captured.notes.is_none()
@@ -102,20 +117,22 @@ fn columns(captured: &Captured) -> Option<[&[Column]; 2]> {
     is_plain.then_some([captured.request.columns()?, response.columns()?])
 }
 
-/// A conversion succeeds or fails for a whole tensor, so it would let one request change how another is logged.
+/// Whether the inputs already have the names and types with which they are logged. Only such requests are joined: a
+/// conversion succeeds or fails for a whole tensor, so one request could change how another is logged.
 fn needs_no_conversion(captured: &Captured, inputs: &[Column], rules: &ResolvedRules) -> bool {
-    let is_as_logged = |input: &Column| {
+    let has_logged_type = |input: &Column| {
         let field = captured.version.schema.field(&input.name);
         let declared = rules.inputs.get(&input.name).map(|form| form.data_type).or_else(|| field?.data_type);
         let is_extra = field.is_some_and(|field| field.is_kept || field.is_lookup_key);
-        // Pass-through fields become INT64 if they can.
-        declared.map_or(is_extra, |declared| declared == input.data_type)
-            && !(is_extra && input.data_type == DataType::Uint64)
+        // Pass-through fields and lookup keys need no declared type, but UINT64 values are logged as INT64 if they fit.
+        let may_become_signed = is_extra && input.data_type == DataType::Uint64;
+        let has_expected_type = declared.map_or(is_extra, |declared| declared == input.data_type);
+        has_expected_type && !may_become_signed
     };
     rules.has_rows
         && !captured.version.schema.has_respelled_inputs()
         && !inputs.is_empty()
-        && inputs.iter().all(is_as_logged)
+        && inputs.iter().all(has_logged_type)
 }
 
 /// Divides a joined entry into one for each request. Any other entry stays as it is.
@@ -124,6 +141,7 @@ pub(super) fn split(entry: Entry) -> Vec<Entry> {
         return vec![entry];
     };
     type List = fn(&mut Prediction) -> &mut Vec<Tensor>;
+    // Each group of joined tensors is paired with the field of a prediction that receives its rows.
     let lists: [(Vec<Tensor>, List); 3] = [
         (inputs, |captured| &mut captured.inputs),
         (outputs, |captured| &mut captured.outputs),
@@ -143,19 +161,25 @@ fn rows_of(tensor: &Tensor) -> impl Iterator<Item = Tensor> {
     let elements = inner.iter().fold(1, |count: u64, length| count.saturating_mul(*length));
     let size = DataType::from_name(&tensor.datatype).and_then(DataType::element_bytes);
     let starts = if size.is_none() { bytes_elements::starts(&tensor.raw) } else { Vec::new() };
-    let start = move |element: u64| match size {
+    // Strings have no fixed size, so their offsets are looked up in `starts`.
+    let byte_offset = move |element: u64| match size {
         Some(size) => (element as usize).checked_mul(size).filter(|start| *start <= tensor.raw.len()),
         None => starts.get(element as usize).copied(),
     };
     (0..tensor.shape.first().copied().unwrap_or_default()).map_while(move |row| {
-        let own = row.checked_mul(elements)?..(row + 1).checked_mul(elements)?;
+        let range = row.checked_mul(elements)?..(row + 1).checked_mul(elements)?;
         Some(Tensor {
             name: tensor.name.clone(),
             datatype: tensor.datatype.clone(),
             shape: [&[1], inner].concat(),
             depth: tensor.depth,
-            raw: tensor.raw.slice(start(own.start)?..start(own.end)?),
-            missing: tensor.missing.iter().filter(|it| own.contains(it)).map(|it| it - own.start).collect(),
+            raw: tensor.raw.slice(byte_offset(range.start)?..byte_offset(range.end)?),
+            missing: tensor
+                .missing
+                .iter()
+                .filter(|it| range.contains(it))
+                .map(|it| it - range.start)
+                .collect(),
             lengths: Vec::new(),
         })
     })

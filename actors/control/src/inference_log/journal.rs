@@ -1,5 +1,8 @@
 //! Buffers predictions before they are written to the tables: a bounded queue, a thread that writes the queue
 //! to a series of files, and the finished files.
+//!
+//! A file of the journal is called a segment. To seal or finish it means to sync it and to remove its `.open` suffix,
+//! after which it can be written to the tables. A record is one encoded entry in a file.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -42,14 +45,14 @@ const JOURNAL_BYTES_MAX: u64 = 8 << 30;
 /// The window of [`Journal::recent_drops`].
 const RECENT_DROPS_WINDOW: Duration = Duration::from_mins(5);
 /// Suffix of the file that is being written.
-const OPEN: &str = ".open";
+const OPEN_SUFFIX: &str = ".open";
 /// Extension of a file that cannot be written to any table.
 const QUARANTINE: &str = "aside";
 /// Extension that earlier releases gave to a file while they rewrote it.
 const FORMER_TEMP_EXTENSION: &str = "anew";
 
-/// Why predictions can be missing, as the metric names it.
-const REASONS: [&str; 5] = ["closed", "queue_full", "too_large", "disk", "put_aside"];
+/// The values of the metric's `reason` label for dropped predictions. `put_aside` means quarantined.
+const DROP_REASONS: [&str; 5] = ["closed", "queue_full", "too_large", "disk", "put_aside"];
 
 /// Stores predictions on disk before they are written to the tables.
 pub(super) struct Journal {
@@ -57,13 +60,14 @@ pub(super) struct Journal {
     entry_queued: Condvar,
     folder: PathBuf,
     hasher: Mutex<Hasher>,
-    /// Whether all nodes can read joined predictions.
+    /// Whether all nodes can read entries that join the predictions of several requests.
     may_join: AtomicBool,
     dropped: IntCounterVec,
     recorded: IntCounter,
+    /// Counts the fields of ranked requests that could not be logged.
     pub(super) omissions: Omissions,
     /// Samples of the total number of dropped predictions, each with its time.
-    marks: Mutex<VecDeque<(Instant, u64)>>,
+    drop_samples: Mutex<VecDeque<(Instant, u64)>>,
     started: Instant,
 }
 
@@ -76,7 +80,7 @@ struct Waiting {
     /// Callers that wait until the present file is finished.
     seal: Vec<Seal>,
     is_closed: bool,
-    /// The writer finishes the last file and takes no more.
+    /// Whether the writer thread has left its loop, and so handles no further requests.
     has_ended: bool,
 }
 
@@ -99,7 +103,8 @@ struct Seal {
 }
 
 impl Journal {
-    /// `boot` is part of the names of the files. Files that an earlier start has left open are finished.
+    /// Finishes the files that an earlier process has left open, and starts the writer thread. `boot` counts the starts
+    /// of this node, and is part of the file names.
     pub(super) fn start(
         folder: PathBuf,
         boot: u32,
@@ -109,7 +114,7 @@ impl Journal {
         fs::create_dir_all(&folder)?;
         for leftover in fs::read_dir(&folder)? {
             let leftover = leftover?.path();
-            if let Some(final_path) = leftover.to_str().and_then(|path| path.strip_suffix(OPEN)) {
+            if let Some(final_path) = leftover.to_str().and_then(|path| path.strip_suffix(OPEN_SUFFIX)) {
                 fs::rename(&leftover, final_path)?;
             }
         }
@@ -121,7 +126,7 @@ impl Journal {
         let dropped = registry.counters("starling_unrecorded_predictions_total", &["reason"], help);
         let dropped = dropped.map_err(io::Error::other)?;
         // Each series starts at zero, so that an alert can detect its first increase.
-        for reason in REASONS {
+        for reason in DROP_REASONS {
             dropped.with_label_values(&[reason]);
         }
         let journal = Arc::new(Self {
@@ -133,7 +138,7 @@ impl Journal {
             dropped,
             recorded,
             omissions: Omissions::register(registry).map_err(io::Error::other)?,
-            marks: Mutex::default(),
+            drop_samples: Mutex::default(),
             started: Instant::now(),
         });
         let writer = Writer { journal: Arc::clone(&journal), boot, number: 0, segment: None };
@@ -156,8 +161,9 @@ impl Journal {
         stored.await.unwrap_or_else(|_| Err("the journal is closed".to_owned()))
     }
 
-    fn put(&self, noted: Queued, acks: Option<Ack>) {
-        let (bytes, count) = match &noted {
+    /// Queues an item for the writer thread, or counts it as dropped if the queue is closed or full.
+    fn put(&self, item: Queued, ack: Option<Ack>) {
+        let (bytes, count) = match &item {
             // The caller limits the memory of a group.
             Queued::Group(group) => (0, group.len()),
             Queued::Captured(captured) => (captured.bytes(), 1),
@@ -166,28 +172,25 @@ impl Journal {
             }
         };
         let mut waiting = self.waiting.lock();
-        let reason = match waiting {
-            _ if waiting.is_closed => "closed",
-            // An empty queue takes an entry of any size, and a group is never refused for its size.
-            _ if waiting.bytes.saturating_add(bytes) > WAITING_BYTES_MAX && waiting.bytes.min(bytes) > 0 => {
-                "queue_full"
+        // An empty queue takes an entry of any size, and a group, which counts as 0 bytes, always fits.
+        let fits =
+            waiting.bytes == 0 || bytes == 0 || waiting.bytes.saturating_add(bytes) <= WAITING_BYTES_MAX;
+        if fits && !waiting.is_closed {
+            waiting.bytes += bytes;
+            waiting.is_urgent |= ack.is_some();
+            waiting.entries.push((item, ack));
+            let wakes_writer = waiting.entries.len() == 1 || waiting.is_urgent;
+            drop(waiting);
+            if wakes_writer {
+                self.entry_queued.notify_one();
             }
-            _ => {
-                waiting.bytes += bytes;
-                waiting.is_urgent |= acks.is_some();
-                waiting.entries.push((noted, acks));
-                let wakes = waiting.entries.len() == 1 || waiting.is_urgent;
-                drop(waiting);
-                if wakes {
-                    self.entry_queued.notify_one();
-                }
-                return;
-            }
-        };
+            return;
+        }
+        let reason = if waiting.is_closed { "closed" } else { "queue_full" };
         drop(waiting);
         self.dropped.with_label_values(&[reason]).inc_by(count as u64);
-        if let Some(acks) = acks {
-            let _ = acks.send(Err("too many entries wait for the disk; try again later".to_owned()));
+        if let Some(ack) = ack {
+            let _ = ack.send(Err("too many entries wait for the disk; try again later".to_owned()));
         }
     }
 
@@ -236,28 +239,32 @@ impl Journal {
     /// Takes nothing more, and returns once everything in the queue is written.
     pub(super) async fn close(&self) {
         self.waiting.lock().is_closed = true;
-        // The writer ends only when its queue is empty, so a refusal also means that everything is written.
+        // `seal` returns at once if the writer has already ended. That is safe, because the writer ends only when its
+        // queue is empty.
         self.seal().await;
     }
 
     /// Number of predictions that are missing in the inference log since this node started.
     pub(super) fn dropped(&self) -> u64 {
-        REASONS.iter().map(|reason| self.dropped.with_label_values(&[reason]).get()).sum()
+        DROP_REASONS.iter().map(|reason| self.dropped.with_label_values(&[reason]).get()).sum()
     }
 
-    /// Number of predictions that went missing in the last minutes. Must be called from time to time to be
-    /// exact.
+    /// Number of predictions that were dropped within [`RECENT_DROPS_WINDOW`]. Each call samples the total and compares
+    /// it with the oldest sample in the window, so the result is accurate only if this is called regularly.
     pub(super) fn recent_drops(&self) -> u64 {
         let now = Instant::now();
         let dropped = self.dropped();
-        let mut marks = self.marks.lock();
-        while marks.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > RECENT_DROPS_WINDOW) {
-            marks.pop_front();
+        let mut drop_samples = self.drop_samples.lock();
+        while drop_samples
+            .front()
+            .is_some_and(|(at, _)| now.saturating_duration_since(*at) > RECENT_DROPS_WINDOW)
+        {
+            drop_samples.pop_front();
         }
-        marks.push_back((now, dropped));
-        // Before the first call, nothing was missing.
+        drop_samples.push_back((now, dropped));
+        // While the journal is younger than the window, all of its drops are recent.
         let before = if now.saturating_duration_since(self.started) > RECENT_DROPS_WINDOW {
-            marks.front()
+            drop_samples.front()
         } else {
             None
         };
@@ -282,24 +289,24 @@ impl Journal {
 }
 
 impl CaptureSink for Journal {
-    fn take(&self, noted: CaptureEntry) {
-        self.put(Queued::Captured(noted), None);
+    fn take(&self, item: CaptureEntry) {
+        self.put(Queued::Captured(item), None);
     }
 
-    fn take_surely(&self, noted: CaptureEntry) -> oneshot::Receiver<Result<(), String>> {
-        let (acks, receiver) = oneshot::channel();
-        self.put(Queued::Captured(noted), Some(acks));
+    fn take_surely(&self, item: CaptureEntry) -> oneshot::Receiver<Result<(), String>> {
+        let (ack, receiver) = oneshot::channel();
+        self.put(Queued::Captured(item), Some(ack));
         receiver
     }
 
     fn take_group(&self, group: Vec<CaptureEntry>) -> oneshot::Receiver<Result<(), String>> {
-        let (acks, receiver) = oneshot::channel();
-        self.put(Queued::Group(group), Some(acks));
+        let (ack, receiver) = oneshot::channel();
+        self.put(Queued::Group(group), Some(ack));
         receiver
     }
 }
 
-/// State of the thread.
+/// State of the thread that writes the queue to files.
 struct Writer {
     journal: Arc<Journal>,
     boot: u32,
@@ -327,7 +334,8 @@ struct Encoded {
 }
 
 impl Encoded {
-    /// Returns `count` if the entry is left out because it is too large, and otherwise 0.
+    /// Appends an entry that holds `count` predictions. Returns the number of dropped predictions: `count` if the entry
+    /// is too large, and otherwise 0.
     fn push(&mut self, entry: &Entry, count: u64) -> u64 {
         let record = entry.encode_to_vec();
         if record.len() > RECORD_BYTES_MAX {
@@ -367,26 +375,28 @@ impl Writer {
         self.seal();
     }
 
+    /// Encodes the queued items for one write. Entries that are too large are dropped, and their callers get an error.
     fn encode(&self, queued: Vec<(Queued, Option<Ack>)>, rules: &mut RulesCache) -> Encoded {
         let hasher = self.journal.hasher.lock().clone();
         let may_join = self.journal.may_join.load(Ordering::Relaxed);
         let mut encoded = Encoded::default();
         let mut to_join = Vec::new();
         let mut queued = queued.into_iter().peekable();
-        while let Some((noted, waiter)) = queued.next() {
-            encoded.needs_sync |= waiter.is_some() && !matches!(noted, Queued::Group(_));
+        while let Some((item, waiter)) = queued.next() {
+            encoded.needs_sync |= waiter.is_some() && !matches!(item, Queued::Group(_));
             let mut entries_of = |all: Vec<CaptureEntry>| {
                 if may_join {
                     joined_rows::entries(all, &hasher, rules).collect()
                 } else {
-                    all.into_iter().map(|noted| (entry(noted, &hasher, rules), 1)).collect()
+                    all.into_iter().map(|item| (entry(item, &hasher, rules), 1)).collect()
                 }
             };
-            let entries: Vec<(Entry, u64)> = match noted {
+            let entries: Vec<(Entry, u64)> = match item {
                 Queued::Built(entries) => entries.into_iter().map(|entry| (entry, 1)).collect(),
                 Queued::Group(group) => entries_of(group),
-                Queued::Captured(noted) => {
-                    to_join.push(noted);
+                Queued::Captured(item) => {
+                    to_join.push(item);
+                    // Consecutive predictions for which no caller waits are collected, so that they can be joined.
                     if waiter.is_none() && matches!(queued.peek(), Some((Queued::Captured(_), None))) {
                         continue;
                     }
@@ -411,14 +421,16 @@ impl Writer {
         encoded
     }
 
-    /// The tables skip a file unless its number is higher than all that they have, so the files get new numbers.
+    /// Moves files into the journal under new numbers. A table skips a file unless its number is higher than the
+    /// numbers of all files that were already written to that table.
     fn adopt(&mut self, files: &[PathBuf]) -> io::Result<()> {
         for file in files {
             fs::rename(file, self.next_path())?;
         }
-        let folders = files.iter().filter_map(|file| file.parent());
-        let journal = files.first().map(|_| self.journal.folder.as_path());
-        journal.into_iter().chain(folders).try_for_each(|folder| File::open(folder)?.sync_all())
+        // The renames are durable once the folders on both sides are synced.
+        let sources = files.iter().filter_map(|file| file.parent());
+        let target = (!files.is_empty()).then_some(self.journal.folder.as_path());
+        target.into_iter().chain(sources).try_for_each(|folder| File::open(folder)?.sync_all())
     }
 
     fn next_path(&mut self) -> PathBuf {
@@ -429,7 +441,7 @@ impl Writer {
     fn write(&mut self, content: &[u8], is_urgent: bool) -> io::Result<()> {
         let written = self.try_to_write(content, is_urgent);
         if written.is_err() {
-            // Records after an incomplete one would not be found.
+            // Readers stop at an incomplete record, so cut off the failed write and continue in a new file.
             if let Some(segment) = &self.segment {
                 let _ = segment.file.set_len(segment.bytes);
             }
@@ -451,7 +463,7 @@ impl Writer {
                     );
                     return Err(io::Error::new(io::ErrorKind::StorageFull, reason));
                 }
-                let path = self.next_path().with_extension(&OPEN[1..]);
+                let path = self.next_path().with_extension(OPEN_SUFFIX.trim_start_matches('.'));
                 let file = OpenOptions::new().create_new(true).append(true).open(&path)?;
                 // Makes the name of the file durable.
                 File::open(&self.journal.folder)?.sync_all()?;
@@ -498,7 +510,7 @@ pub(super) fn segments_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(segments)
 }
 
-/// The finished files in a folder, and those that were quarantined.
+/// The finished files in a folder, and those that were quarantined. Also deletes leftover temporary files.
 pub(super) fn pending_files_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = segments_in(folder)?;
     for file in fs::read_dir(folder)? {
@@ -527,15 +539,19 @@ pub fn read(content: &Bytes) -> impl Iterator<Item = Entry> + '_ {
 pub fn erase(segment: &Path, mut is_match: impl FnMut(&Entry) -> bool) -> io::Result<u64> {
     let content = fs::read(segment)?;
     let mut kept = Vec::new();
-    let mut gone = 0;
+    let mut erased = 0;
     for record in frames::all(&content) {
         let mut entries = Entry::decode(record).map(joined_rows::split).unwrap_or_default();
         let before = entries.len();
         entries.retain(|entry| !is_match(entry));
-        gone += (before - entries.len()) as u64;
-        match entries.len() {
-            remaining if remaining == before && remaining > 0 => frames::push(&mut kept, record),
-            _ => entries.iter().for_each(|entry| frames::push(&mut kept, &entry.encode_to_vec())),
+        erased += (before - entries.len()) as u64;
+        let is_readable = before > 0;
+        if is_readable && entries.len() == before {
+            frames::push(&mut kept, record);
+        } else {
+            for entry in &entries {
+                frames::push(&mut kept, &entry.encode_to_vec());
+            }
         }
     }
     if kept.is_empty() {
@@ -543,7 +559,7 @@ pub fn erase(segment: &Path, mut is_match: impl FnMut(&Entry) -> bool) -> io::Re
     } else if kept != content {
         atomic_file::replace(segment, |mut file| file.write_all(&kept))?;
     }
-    Ok(gone)
+    Ok(erased)
 }
 
 /// Whether the file was quarantined, so that its rows will never be in a table.

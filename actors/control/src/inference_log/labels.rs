@@ -1,5 +1,6 @@
 //! Turns feedback and labels into entries of the inference log.
 //! A decision is a prediction id. A verdict is the result of evaluating a feedback item as an experiment's reward.
+//! A `Receipt` is the response for one item, with its verdict.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
@@ -23,9 +24,10 @@ pub struct FeedbackEntries {
 }
 
 impl FeedbackEntries {
-    /// Prepares the entries for the items, which may be about the models for which `is_allowed` returns true. Also
-    /// returns the items to evaluate as rewards. Among them, an item that needs no evaluation is replaced by its
-    /// result.
+    /// Prepares the log entries for the items. If `is_allowed` is given, only the models that it accepts get entries.
+    ///
+    /// Also returns one element for each item: `Ok` with feedback that must still be evaluated as a reward, or `Err`
+    /// with the item's final receipt. Such a receipt may report a success, as it does for a stored label.
     pub fn prepare(
         items: Vec<Result<ParsedFeedback, Receipt>>,
         state: &State,
@@ -42,14 +44,16 @@ impl FeedbackEntries {
         let rewards = items.into_iter().enumerate().map(|(index, item)| {
             let mut add = |entry| entries.push((index, entry));
             match item? {
-                ParsedFeedback::Feedback(feedback) => models.feedback(&feedback, &mut add).map(|()| feedback),
-                ParsedFeedback::Label(label) => Err(models.label(&label, &mut add)),
+                ParsedFeedback::Feedback(feedback) => {
+                    models.log_feedback(&feedback, &mut add).map(|()| feedback)
+                }
+                ParsedFeedback::Label(label) => Err(models.log_label(&label, &mut add)),
                 ParsedFeedback::Click(label, feedback) => {
-                    let receipt = models.label(&label, &mut add);
-                    // The reward needs no inference log.
+                    let receipt = models.log_label(&label, &mut add);
+                    // A click on a ranked item counts as a reward even if its label could not be logged.
                     let model = models.names.get(&feedback.decision.model_id);
                     if model.is_some_and(|model| Ranking::from_model(state, model).is_some()) {
-                        models.feedback(&feedback, &mut add).map(|()| feedback)
+                        models.log_feedback(&feedback, &mut add).map(|()| feedback)
                     } else {
                         Err(receipt)
                     }
@@ -60,10 +64,12 @@ impl FeedbackEntries {
         (Self { entries }, rewards)
     }
 
-    /// Completes the entries with the results of the items.
+    /// Writes the verdicts into the rewards, and leaves out the labels of rejected items. `receipts` has one element
+    /// for each item.
     pub fn finish(self, receipts: &[Receipt]) -> Vec<Entry> {
         let with_verdict = |(index, mut entry): (usize, OneOf)| {
-            let receipt @ &Receipt { verdict, .. } = receipts.get(index)?;
+            let receipt = receipts.get(index)?;
+            let verdict = receipt.verdict;
             match &mut entry {
                 OneOf::Reward(reward) => reward.verdict = verdict.name().to_owned(),
                 // Clicks on items that were not returned are logged, because the quality report counts them.
@@ -89,7 +95,9 @@ struct Models<'a> {
 }
 
 impl Models<'_> {
-    fn feedback(&self, feedback: &Feedback, add: &mut impl FnMut(OneOf)) -> Result<(), Receipt> {
+    /// Passes the entries for a reward to `add`, if its prediction is in the logged sample. Fails if the caller's token
+    /// does not cover the model.
+    fn log_feedback(&self, feedback: &Feedback, add: &mut impl FnMut(OneOf)) -> Result<(), Receipt> {
         let Some(model) = self.names.get(&feedback.decision.model_id) else {
             return if self.is_limited { Err(foreign_decision()) } else { Ok(()) };
         };
@@ -100,16 +108,17 @@ impl Models<'_> {
         add(OneOf::Reward(Reward {
             model: (*model).to_owned(),
             decision: feedback.decision.to_string(),
-            unix_us: feedback.observed_unix_micros.unwrap_or_else(arrival),
+            unix_us: feedback.observed_unix_micros.unwrap_or_else(next_arrival_micros),
             metric: feedback.metric.as_ref().map(ToString::to_string).unwrap_or_default(),
             value,
             label,
             retracted: feedback.retract,
             verdict: String::new(),
         }));
-        // A reward has only one time. A correction with the same `observed_at` is recognised by its later arrival.
+        // A reward entry stores only one time, so a correction with the same `observed_at` could not be recognised as
+        // the newer value. Such feedback is therefore also logged as a label, which stores its time of arrival too.
         let observed_unix_micros = feedback.observed_unix_micros;
-        if observed_unix_micros.is_some() && feedback.metric.is_none() && self.has_labels() {
+        if observed_unix_micros.is_some() && feedback.metric.is_none() && self.supports_labels() {
             let reward_input =
                 if feedback.retract { RewardInput::Nothing } else { feedback.reward_input.clone() };
             let request = RequestRef::Decision(feedback.decision);
@@ -121,7 +130,8 @@ impl Models<'_> {
         Ok(())
     }
 
-    fn label(&self, label: &Label, add: &mut impl FnMut(OneOf)) -> Receipt {
+    /// Validates a label, and passes its entry to `add` if it can be logged.
+    fn log_label(&self, label: &Label, add: &mut impl FnMut(OneOf)) -> Receipt {
         let (id, decision): (Option<u64>, Option<&Decision>) = match &label.request {
             RequestRef::Decision(decision) => (Some(decision.model_id), Some(decision)),
             RequestRef::RequestId { model, .. } => {
@@ -137,7 +147,7 @@ impl Models<'_> {
                 ),
             };
         };
-        if !self.has_labels() {
+        if !self.supports_labels() {
             let reason =
                 "labels for a row or a request id, and `label_only`, need all nodes to run this release";
             return Receipt::with_reason(Disposition::Invalid, reason);
@@ -163,6 +173,7 @@ impl Models<'_> {
         add(self.label_entry(model, label));
         Receipt::plain(match label.reward_input {
             RewardInput::Nothing => Disposition::Retracted,
+            // This is a success: the label is stored, but no arm of an experiment is credited.
             _ => Disposition::NotInExperiment,
         })
     }
@@ -184,7 +195,7 @@ impl Models<'_> {
                 .zip(self.hasher)
                 .map(|(id, hasher)| hasher.hash(id.as_bytes()))
                 .unwrap_or_default(),
-            arrived_unix_us: arrival(),
+            arrived_unix_us: next_arrival_micros(),
             observed_unix_us: label.observed_unix_micros,
             value,
             label: name,
@@ -192,11 +203,12 @@ impl Models<'_> {
         })
     }
 
-    fn has_labels(&self) -> bool {
+    fn supports_labels(&self) -> bool {
         self.state.cluster.feature_level >= LABELS_SINCE
     }
 }
 
+/// The receipt for a prediction id whose model does not exist or is hidden from the caller.
 fn foreign_decision() -> Receipt {
     Receipt::with_reason(Disposition::Unknown, "it is no decision about a model that you may ask about")
 }
@@ -212,7 +224,7 @@ fn value_and_label(reward_input: &RewardInput) -> (Option<f64>, String) {
 
 /// Returns the time in microseconds since 1970. It increases with every call, so that the items of a request keep
 /// their order.
-fn arrival() -> u64 {
+fn next_arrival_micros() -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     LAST.fetch_max(unix_micros(SystemTime::now()), Ordering::Relaxed);
     LAST.fetch_add(1, Ordering::Relaxed)

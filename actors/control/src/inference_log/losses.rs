@@ -34,6 +34,7 @@ struct LostRows {
     node: NodeId,
     /// Number of affected nodes: `node`, plus one for each earlier loss that was merged into this one.
     nodes: u64,
+    /// True if the node was restored from an older disk, and false if it was removed.
     is_restored: bool,
     period: Period,
     /// Index of the Raft log entry that recorded the loss.
@@ -44,7 +45,8 @@ struct LostRows {
 #[derive(Debug, Clone)]
 struct Read {
     period: Period,
-    /// Index of the log entry from which the model logs; the default if it does not log any more.
+    /// Index of the Raft log entry that turned on logging for the model. Earlier losses cannot affect the model. If the
+    /// entry is unknown, this is the default index, so that every loss counts.
     logs_since: LogIndex,
 }
 
@@ -53,29 +55,35 @@ impl InferenceLogInner {
     /// logs must be up to date.
     pub(super) fn note_on_losses(&self, models: &[&str], period: &Period) -> Option<String> {
         let state = self.consensus.applied().state;
-        let journal_ttl = self.config.interval * 2 + NOTICED_WITHIN;
+        // How long before a node was last seen the rows in its journal may have been logged.
+        let journal_age_max = self.config.interval * 2 + NOTICED_WITHIN;
         let to_lost_rows = |loss: &Loss| {
             if self.config.location.is_some() || loss.is_non_voting {
-                lost_journal_rows(loss, journal_ttl)
+                lost_journal_rows(loss, journal_age_max)
             } else {
+                // If the cluster was restored from a backup after the loss, the node's copy may have another id.
                 let restored = predecessors::writer_of(&state, loss.index)
                     .and_then(|cluster| self.stamps_of(id_in_later_clusters(cluster.uuid(), loss.node_id)));
                 let stamps = restored.or_else(|| self.stamps_of(loss.node_id)).unwrap_or_default();
                 lost_table_rows(loss, models.iter().map(|model| stamps.get(model)).min())
             }
         };
-        let gaps = Vec::from_iter(state.members.handovers.losses().map(to_lost_rows));
+        let lost_rows = Vec::from_iter(state.members.handovers.losses().map(to_lost_rows));
         let now = Timestamp::now().as_microsecond();
         let read = |model: &&str| {
             let capture = all_of::<Capture>(&state).find(|capture| capture.key.name.as_str() == *model);
             let keep = capture.and_then(|capture| spec_of::<Capture>(capture)?.keep);
             let kept_from = keep.map_or(i64::MIN, |keep| now.saturating_sub(micros(keep.0)));
+            // The model may have been logged before its present `Capture` was created, at the Raft log index `uid`.
             let earlier = state.members.handovers.logging_since().find(|(name, _)| name.as_str() == *model);
             let logs_since =
                 earlier.map(|(_, since)| *since).or_else(|| Some(capture?.uid)).unwrap_or_default();
             Read { period: period.start.max(kept_from)..period.end, logs_since }
         };
-        (!gaps.is_empty()).then(|| note(&gaps, &Vec::from_iter(models.iter().map(read))))?
+        if lost_rows.is_empty() {
+            return None;
+        }
+        note(&lost_rows, &Vec::from_iter(models.iter().map(read)))
     }
 }
 
@@ -86,18 +94,20 @@ pub(super) fn micros(span: Duration) -> i64 {
 /// For a node that kept tables: everything after its newest copy, or after the state of its older disk, is lost.
 fn lost_table_rows(loss: &Loss, copy: Option<CopyStamp>) -> LostRows {
     let copied = copy.filter(|stamp| *stamp > UNSTAMPED).map(|stamp| stamp.at);
-    // Rows that another node has handed over since then may be of any age.
+    // If another node left after that copy or disk state, it may have handed over its rows to the lost node. Those rows
+    // can be of any age, so the lost period then has no start.
     let from = loss.restored_to.or(copied).filter(|from| *from >= loss.last_handover.min(loss.last_seen));
     lost_rows_since(loss, from.map_or(i64::MIN, |at| at.as_unix_micros().cast_signed()))
 }
 
-/// For a node that wrote its rows elsewhere: only its journal is lost.
+/// For a node that wrote its rows elsewhere: only its journal is lost, which reaches back by at most `duration`.
 fn lost_journal_rows(loss: &Loss, duration: Duration) -> LostRows {
     lost_rows_since(loss, loss.last_seen.as_unix_micros().cast_signed().saturating_sub(micros(duration)))
 }
 
 /// `from` is in microseconds since 1970, or `i64::MIN` if rows of any age may be lost.
 fn lost_rows_since(loss: &Loss, from: i64) -> LostRows {
+    // The periods of the earlier losses that were merged into this one are no longer known.
     let from = if loss.merged > 0 { i64::MIN } else { from };
     let period = from..loss.last_seen.as_unix_micros().cast_signed();
     LostRows {
@@ -109,14 +119,15 @@ fn lost_rows_since(loss: &Loss, from: i64) -> LostRows {
     }
 }
 
-fn note(gaps: &[LostRows], reads: &[Read]) -> Option<String> {
+fn note(lost_rows: &[LostRows], reads: &[Read]) -> Option<String> {
     let affects_query = |lost: &&LostRows| {
         reads.iter().any(|Read { period, logs_since }| {
-            *logs_since < lost.index && lost.period.start.max(period.start) < lost.period.end.min(period.end)
+            let periods_overlap = lost.period.start.max(period.start) < lost.period.end.min(period.end);
+            *logs_since < lost.index && periods_overlap
         })
     };
     let (restored, removed): (Vec<_>, Vec<_>) =
-        gaps.iter().filter(affects_query).partition(|lost| lost.is_restored);
+        lost_rows.iter().filter(affects_query).partition(|lost| lost.is_restored);
     let notes = [
         sentence(&removed, "removed without handing over", ["its inference log", "their inference logs"]),
         sentence(&restored, "restored from", ["an older disk", "older disks"]).map(|note| {
@@ -126,6 +137,8 @@ fn note(gaps: &[LostRows], reads: &[Read]) -> Option<String> {
     notes.into_iter().flatten().reduce(|first, second| format!("{first}; {second}"))
 }
 
+/// Describes losses with a common cause, as in "… because node 3 was restored from an older disk". There, `happened` is
+/// "restored from" and `singular` is "an older disk". Returns `None` if there are no losses.
 fn sentence(affected: &[&LostRows], happened: &str, [singular, plural]: [&str; 2]) -> Option<String> {
     let from = affected.iter().map(|lost| lost.period.start).min()?;
     // Rounded up to a full second.
@@ -187,14 +200,14 @@ mod tests {
             note(&copied_at(20), &read(0..21, 5)).unwrap(),
             "rows that were logged between 1970-01-01T00:20:00Z and 1970-01-01T00:30:00Z may be missing, because node 7 was removed without handing over its inference log"
         );
-        for (gaps, reads, reason) in [
+        for (lost_rows, reads, reason) in [
             (copied_at(20), read(0..20, 5), "the copy has the period"),
             (copied_at(20), read(30..60, 5), "the node was gone"),
             (copied_at(20), read(0..60, 101), "the model began to log later"),
             (copied_at(30), read(0..60, 5), "the holder of the last copy is back"),
             ([lost_journal_rows(&loss(7), NOTICED_WITHIN)], read(0..29, 5), "the bucket has the period"),
         ] {
-            assert_eq!(note(&gaps, &reads), None, "{reason}");
+            assert_eq!(note(&lost_rows, &reads), None, "{reason}");
         }
     }
 
@@ -210,9 +223,9 @@ mod tests {
     #[test]
     fn losses_share_a_note_and_those_without_a_known_start_reach_back_without_end() {
         let merged = lost_journal_rows(&Loss { merged: 4, ..loss(1) }, NOTICED_WITHIN);
-        let gaps = [merged, lost_table_rows(&loss(2), None), lost_table_rows(&loss(3), Some(UNSTAMPED))];
+        let lost_rows = [merged, lost_table_rows(&loss(2), None), lost_table_rows(&loss(3), Some(UNSTAMPED))];
         assert_eq!(
-            note(&gaps, &read(0..1, 5)).unwrap(),
+            note(&lost_rows, &read(0..1, 5)).unwrap(),
             "rows that were logged before 1970-01-01T00:30:00Z may be missing, because nodes 3, 2, 1 and 4 more were removed without handing over their inference logs"
         );
     }

@@ -1,5 +1,6 @@
-//! The inference log. A `Capture` declares what is kept. The predictions are written to a journal after the
-//! response, and a separate process writes them to tables.
+//! The inference log, which stores predictions for SQL queries. A `Capture` resource declares which predictions of a
+//! model are logged. They are first buffered in files on the node's disk, the journal. A separate process,
+//! `starling record-work`, then writes these files to tables.
 //!
 //! ```text
 //! request ──► logger ──► journal ──► files ──► starling record-work ──► Delta tables ──► SQL
@@ -121,9 +122,10 @@ fn everything() -> String {
 }
 
 impl Capture {
+    /// Parses `sample`. The error is the rest of a sentence that starts with the field's name.
     pub(crate) fn sampled(&self) -> Result<PartsPerMillion, String> {
-        let part = Unit::Ratio.read(&self.sample)?;
-        let parts = PartsPerMillion::new((part * 1e6).round() as u32);
+        let fraction = Unit::Ratio.read(&self.sample)?;
+        let parts = PartsPerMillion::new((fraction * 1e6).round() as u32);
         parts.map_err(|_| format!("is '{}' and must be a percentage from 0% to 100%", self.sample))
     }
 
@@ -155,8 +157,8 @@ impl Kind for Capture {
             let problem = "is less than 100%, and `audit: required` needs every prediction to be logged";
             return Err(FieldError::new("spec.sample", problem.to_owned()));
         }
-        if let Some(twice) = self.drop.iter().find(|name| self.hash.contains(name)) {
-            let problem = format!("has '{twice}', which `drop` leaves out");
+        if let Some(in_both) = self.drop.iter().find(|name| self.hash.contains(name)) {
+            let problem = format!("has '{in_both}', which `drop` leaves out");
             return Err(FieldError::new("spec.hash", problem));
         }
         Ok(())
@@ -166,6 +168,7 @@ impl Kind for Capture {
         Subject::model(name)
     }
 
+    /// For example `1% for 90d`. With `audit`, the summary adds that a request gets no answer unless it is logged.
     fn summary(&self) -> String {
         let keep = self.keep.map(|keep| format!(" for {keep}")).unwrap_or_default();
         let audit = if self.audit.is_some() { ", or no answer" } else { "" };

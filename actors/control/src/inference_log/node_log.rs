@@ -1,6 +1,9 @@
 //! Runs the inference log on one node: configures what is logged, flushes the journal to the tables, and runs queries.
 //! The journal buffers logged predictions on disk until they are written to the tables. A copy is one node's replica of
 //! another node's inference log tables. A background is the reference data for SHAP values.
+//!
+//! In names, `record` means the inference log. A `Capture` is the resource that turns on logging for a model. In a
+//! handover, a node that leaves the cluster has its tables copied by one that stays.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
@@ -50,7 +53,7 @@ use starling_serving::task_supervisor::TaskSupervisor;
 pub const COMMAND: &str = "record-work";
 /// Longest time for which the worker process may write no output.
 const OUTPUT_TIMEOUT: Duration = Duration::from_mins(10);
-/// Longest time that the end of a node waits for its journal.
+/// Longest time that a stopping node waits for its journal to be written.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Subfolder of the inference log with the node's own tables.
 const TABLES: &str = "tables";
@@ -76,7 +79,7 @@ pub struct InferenceLogQuery {
     pub sees_all: bool,
     /// Whether an error may quote logged data. False if the error is stored instead of shown to the query's sender.
     pub may_quote: bool,
-    /// A logged NaN is NULL only in filters, and stays in the result.
+    /// Whether a logged NaN stays NaN in the result, instead of becoming NULL. Filters treat it as NULL either way.
     pub keeps_nan: bool,
     /// A file with the events of the cluster, if the query needs them.
     pub events: Option<PathBuf>,
@@ -90,7 +93,7 @@ pub struct QueryInfo {
     pub notes: Vec<String>,
 }
 
-/// Keeps the inference log until the last clone is dropped. Cheap to clone.
+/// A handle to the inference log, whose tasks run until the last clone is dropped. Cheap to clone.
 #[derive(Clone)]
 pub struct InferenceLog {
     pub(super) record: Arc<InferenceLogInner>,
@@ -107,27 +110,28 @@ pub(super) struct InferenceLogInner {
     /// Folder with the predictions of batch jobs that are not in the journal yet.
     pub(super) batches: PathBuf,
     pub(super) config: InferenceLogConfig,
-    /// Only one process writes at a time.
+    /// Held while this node's tables are written, so that only one worker process writes at a time.
     pub(super) writing: Arc<Mutex<WriterState>>,
+    /// Tracks changes to the tables, to detect that the node was started from an older snapshot of its disk.
     pub(super) disk: DiskHistory,
-    /// Held while tables are fetched. Two transfers of the same files would damage each other. It is locked before
-    /// `writing`, and that before `copying`.
+    /// Held while tables are fetched. Two transfers of the same files would damage each other. The lock order is
+    /// `transferring`, then `writing`, then `copying`.
     pub(super) transferring: Mutex<()>,
     /// Held while a copy is changed.
     pub(super) copying: Mutex<()>,
     pub(super) upkeep: Arc<Upkeep>,
-    /// The nodes whose copies were taken for a handover, each with the time of that.
+    /// The nodes whose tables this node has copied in a handover, and when. These copies are not deleted for a while.
     pub(super) custody: parking_lot::Mutex<BTreeMap<NodeId, Instant>>,
-    /// The number of spare copies with tables that were deleted since the start.
+    /// How many non-empty spare copies were deleted since the start. A copy is spare if it can be fetched again.
     pub(super) deleted_copies: AtomicU64,
     pub(super) spare_copies: SpareCopies,
-    /// The earliest time that the next stamp may have.
+    /// The earliest time that the next `CopyStamp` may have. Such a stamp tells how recent a copy is.
     pub(super) stamped_micros: AtomicU64,
     /// Whether this node has begun its handover, and takes no further rows.
     pub(super) is_sealed: AtomicBool,
-    /// Held while a background is fetched. A corrupt one would look lost.
+    /// Held while a background is fetched. Two transfers at once could corrupt the file, which would then seem lost.
     pub(super) fetching: Mutex<()>,
-    /// Held from reading the rows for a background until the log names it.
+    /// Held from sampling the rows for a new background until that background is recorded in the Raft log.
     pub(super) sampling: Mutex<()>,
 }
 
@@ -169,7 +173,7 @@ impl InferenceLog {
         Hasher::new(&hash_key(&self.record.consensus))
     }
 
-    /// The tasks run on the runtime of the caller.
+    /// Opens the journal, and starts the tasks of the inference log on the caller's runtime.
     pub fn start(
         cluster: &ClusterNode,
         inference: &Inference,
@@ -185,14 +189,15 @@ impl InferenceLog {
         let journal = Journal::start(folder.join("journal"), consensus.boot(), hasher, registry)?;
         inference.inference_logger().set_sink(Arc::clone(&journal) as _);
         let upkeep = Arc::new(Upkeep::default());
-        let missing = Arc::clone(&journal);
-        let failing = Arc::clone(&upkeep);
+        // Add the problems of the inference log to this node's status reports.
+        let reported_journal = Arc::clone(&journal);
+        let reported_upkeep = Arc::clone(&upkeep);
         let feedback_failure = feedback.failure();
         let reports = inference.reports();
         reports.add_section(move |report| {
-            report.machine.get_or_insert_default().unrecorded = Some(missing.recent_drops());
-            report.unlogged_fields.extend(missing.omissions.recent());
-            report.failing_retention = failing.problem();
+            report.machine.get_or_insert_default().unrecorded = Some(reported_journal.recent_drops());
+            report.unlogged_fields.extend(reported_journal.omissions.recent());
+            report.failing_retention = reported_upkeep.problem();
             report.feedback_failure = feedback_failure.get().cloned().unwrap_or_default();
         });
         let peers = cluster.peers.clone();
@@ -218,6 +223,8 @@ impl InferenceLog {
             fetching: Mutex::default(),
             sampling: Mutex::default(),
         });
+        // The disk may have tables of another node or cluster, or be an older snapshot. Both cases are handled before
+        // the first write, which is why `check_disk` is given the lock.
         record.sort_foreign_tables()?;
         let writing = Arc::clone(&record.writing).try_lock_owned().map_err(io::Error::other)?;
         tokio::spawn(Arc::clone(&record).check_disk(writing));
@@ -230,10 +237,10 @@ impl InferenceLog {
         tasks.supervise("backgrounds", move || {
             Arc::clone(&backgrounds).follow_backgrounds(explaining.clone())
         });
-        let freezing = Arc::clone(&record);
-        tasks.supervise("new backgrounds", move || Arc::clone(&freezing).run_sampler());
+        let sampler = Arc::clone(&record);
+        tasks.supervise("new backgrounds", move || Arc::clone(&sampler).run_sampler());
         let following = Arc::clone(&record);
-        tasks.supervise("captures", move || follow(Arc::clone(&following)));
+        tasks.supervise("captures", move || follow_captures(Arc::clone(&following)));
         let writing = Arc::clone(&record);
         tasks.supervise("record", move || Arc::clone(&writing).run_writer());
         let tidying = Arc::clone(&record);
@@ -285,7 +292,7 @@ impl InferenceLog {
 }
 
 /// Updates the rules for capturing whenever they change. Runs until the node stops.
-async fn follow(record: Arc<InferenceLogInner>) {
+async fn follow_captures(record: Arc<InferenceLogInner>) {
     let InferenceLogInner { consensus, inference, journal, .. } = &*record;
     let mut applied = consensus.watch_applied();
     loop {
@@ -298,6 +305,7 @@ async fn follow(record: Arc<InferenceLogInner>) {
         let rules = captures(&state)
             .filter_map(|(model, capture)| Some((state.models.get(&model)?.id, Arc::new(capture.rules()))));
         inference.inference_logger().set_rules(rules.collect::<HashMap<_, _>>());
+        // Rules are keyed by model id, so a change to a model matters only if it was created, deleted or recreated.
         let has_changed = |applied: &starling_raft::consensus::AppliedState| {
             let id = |state: &State, name: &str| state.models.get(name).map(|model| model.id);
             let mut changed = applied.state.models.changed_since(&state.models);
@@ -313,6 +321,7 @@ async fn follow(record: Arc<InferenceLogInner>) {
 
 /// The key of the hashes in the inference log. It stays the same across a backup and a restore.
 pub(crate) fn hash_key(consensus: &Consensus) -> Vec<u8> {
+    // The id at the start of the Raft log is that of the original cluster.
     consensus.cluster_id_at(LogIndex::default()).uuid().as_bytes().to_vec()
 }
 
@@ -320,11 +329,15 @@ pub(crate) fn hash_key(consensus: &Consensus) -> Vec<u8> {
 pub(super) fn captures(state: &State) -> impl Iterator<Item = (String, Capture)> {
     all_of::<Capture>(state).filter_map(|resource| {
         let mut capture: Capture = spec_of(resource)?;
-        if !(capture.drop.is_empty() && capture.hash.is_empty())
+        let redacts_fields = !capture.drop.is_empty() || !capture.hash.is_empty();
+        // A version with a contract replaces another service, and may have its own names for that service's inputs. A
+        // redacted input must be redacted under those names too.
+        if redacts_fields
             && let Some(model) = state.models.get(resource.key.name.as_str())
             && model.versions.values().any(|version| version.contract.is_some())
         {
-            let schema = RequestSchema::from_state(state, model, None);
+            let pinned_version = None;
+            let schema = RequestSchema::from_state(state, model, pinned_version);
             capture.drop = with_bound_inputs(&capture.drop, &schema);
             capture.hash = with_bound_inputs(&capture.hash, &schema);
         }
@@ -345,15 +358,15 @@ impl InferenceLogInner {
             match unreachable_reason(&health, me, node) {
                 None => healthy.push(node),
                 Some(reason) => {
-                    drop(unhealthy.insert(node, format!("node {node} is unavailable ({reason})")))
+                    unhealthy.insert(node, format!("node {node} is unavailable ({reason})"));
                 }
             }
         }
         (healthy, unhealthy)
     }
 
-    /// Splits nodes into the non-voting and the ordinary ones. Rows move from the first to the second, so work
-    /// that must see every row visits them in this order.
+    /// Splits nodes into the non-voting and the ordinary ones. Non-voting nodes forward their rows to ordinary
+    /// ones, so work that must see every row visits the non-voting nodes first.
     pub(super) fn non_voting_first(&self, nodes: Vec<NodeId>) -> (Vec<NodeId>, Vec<NodeId>) {
         let state = self.consensus.applied().state;
         nodes.into_iter().partition(|node| state.members.get(*node).is_some_and(|one| is_non_voting(one)))
@@ -367,12 +380,15 @@ impl InferenceLogInner {
         let InferenceLogQuery { sql, format, out, sees_all, may_quote, keeps_nan, events } = query;
         let mut models = self.recorded_models(&[])?;
         models.retain(|model| is_allowed(model));
+        // Copy the tables of the models that the SQL names; `named` is `None` if it needs all models. Copying can
+        // reveal further models, so it is repeated until the list stays the same.
         let (copied, mut notes, named) = loop {
             let named = models_to_open(&sql, models.iter());
             let mut notes = Vec::new();
             let copied = self.bring_up_to_date(&tables_to_copy(&sql, named.as_deref()), &mut notes).await;
-            let here = self.recorded_models(&copied.locations)?;
-            models.extend(here.iter().chain(&copied.models).filter(|model| is_allowed(model)).cloned());
+            let local_models = self.recorded_models(&copied.locations)?;
+            models
+                .extend(local_models.iter().chain(&copied.models).filter(|model| is_allowed(model)).cloned());
             // A model that does not log any more is known only to the nodes that have its table.
             if models_to_open(&sql, models.iter()) == named {
                 break (copied, notes, named);
@@ -412,7 +428,7 @@ impl InferenceLogInner {
         Ok(QueryInfo { rows, columns, notes })
     }
 
-    /// Returns `None` if the tables are in a bucket.
+    /// The folder with this node's tables; `None` if the tables are in a bucket.
     pub(super) fn own_tables(&self) -> Option<PathBuf> {
         self.config.location.is_none().then(|| self.folder.join(TABLES))
     }
@@ -422,8 +438,8 @@ impl InferenceLogInner {
         self.journal.dropped()
     }
 
-    /// Writes this node's journal, and copies the chosen tables of the others. This node's location comes
-    /// first.
+    /// Flushes this node's journal to its tables, and copies the chosen tables of the other nodes. In the returned
+    /// locations, that of this node comes first.
     pub(super) async fn bring_up_to_date(&self, choice: &TableChoice, notes: &mut Vec<String>) -> CopyReport {
         if let Err(error) = self.write().await {
             notes.push(format!("the newest predictions of this node are missing: {error}"));
@@ -438,7 +454,8 @@ impl InferenceLogInner {
         self.config.location.clone().unwrap_or_else(own)
     }
 
-    /// Includes models that are not captured any more, as far as this node can see them.
+    /// Returns the models that are logged now. Unless the tables are in a bucket, adds the models that still have a
+    /// table in one of the folders in `locations`.
     pub(super) fn recorded_models(&self, locations: &[String]) -> io::Result<BTreeSet<String>> {
         let state = &self.consensus.applied().state;
         let logging = all_of::<Capture>(state).map(|capture| capture.key.name.to_string());

@@ -1,5 +1,7 @@
 //! The gRPC service and clients with which nodes copy, search and erase each other's inference logs. A copy is one
 //! node's replica of another node's inference log tables. A decision is a prediction id.
+//!
+//! In names, `record` means the inference log. The stamp of a copy tells how recent the copy is.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -37,6 +39,8 @@ const LIST_COPIES_TIMEOUT: Duration = Duration::from_secs(10);
 const ERASE_TIMEOUT: Duration = Duration::from_mins(5);
 /// Maximum number of decisions in one message.
 const DECISIONS_AT_ONCE: usize = 10_000;
+/// The value of `copy_of` that requests this node's own tables. Any other value is the id of a copied node.
+const OWN_TABLES: u64 = 0;
 const OLDER_RELEASE: &str = "it runs an older release; upgrade it";
 
 /// The peer service `PeerRecord`. It is passed to `ClusterNode::start` before there is an inference log, and answers
@@ -72,9 +76,8 @@ impl PeerRecord for PeerRecordService {
         let record = self.record()?;
         let RecordFilesRequest { copy_of, only } = request.into_inner();
         let choice = TableChoice::from_wire(only);
-        // 0 requests this node's own tables.
         let listing = match copy_of {
-            0 => record.list_own_tables(&choice).await,
+            OWN_TABLES => record.list_own_tables(&choice).await,
             node => record.list_copy(NodeId::new(node), &choice).await,
         };
         listing.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
@@ -88,6 +91,7 @@ impl PeerRecord for PeerRecordService {
         Ok(Response::new(ListCopiesResponse { copies: stamps_to_wire(&stamps) }))
     }
 
+    /// Copies the tables of a node that is leaving the cluster. If the disk is full, frees space and tries once more.
     async fn take_over(
         &self,
         request: Request<TakeOverRequest>,
@@ -104,6 +108,7 @@ impl PeerRecord for PeerRecordService {
         match outcome {
             Ok(()) => Ok(Response::new(TakeOverResponse {})),
             Err(CopyError::DiskFull(full)) => {
+                // This node refuses the handover, so it need not protect its copy from deletion.
                 record.custody.lock().remove(&leaving);
                 Err(Status::resource_exhausted(full.to_string()))
             }
@@ -129,14 +134,15 @@ impl PeerRecord for PeerRecordService {
     ) -> Result<Response<Self::FetchFileStream>, Status> {
         let record = self.record()?;
         let FetchRecordFileRequest { path, copy_of } = request.into_inner();
-        // Background data is stored next to the local tables, even if the tables are in a bucket.
+        // The background data for SHAP values is always on the local disk, even if the tables are in a bucket.
         let is_background = Path::new(&path).starts_with(BACKGROUNDS);
         let tables = match copy_of {
-            0 if is_background => Some(record.folder.clone()),
-            0 => record.own_tables(),
+            OWN_TABLES if is_background => Some(record.folder.clone()),
+            OWN_TABLES => record.own_tables(),
             node => Some(record.copy_of(NodeId::new(node))),
         };
         let tables = match tables {
+            // The path must not lead out of the folder.
             Some(tables) if is_below(&path) => tables,
             _ => return Err(Status::invalid_argument("there is no such file of a table here")),
         };
@@ -157,9 +163,12 @@ impl PeerRecord for PeerRecordService {
         let record = self.record()?;
         let FindHereRequest { model, condition } = request.into_inner();
         let MatchedDecisions { is_recorded, missing, requests, .. } = record.find(&model, condition).await?;
-        let first = FindHereResponse { is_recorded, missing: missing.into_iter().collect(), ..part(&[]) };
+        // The first message describes the search as a whole. The matching requests follow in chunks.
+        let first =
+            FindHereResponse { is_recorded, missing: missing.into_iter().collect(), ..response_with(&[]) };
         let requests = Vec::from_iter(requests);
-        let parts = Vec::from_iter([first].into_iter().chain(requests.chunks(DECISIONS_AT_ONCE).map(part)));
+        let parts =
+            Vec::from_iter([first].into_iter().chain(requests.chunks(DECISIONS_AT_ONCE).map(response_with)));
         Ok(Response::new(Box::pin(futures::stream::iter(parts.into_iter().map(Ok::<_, Status>)))))
     }
 
@@ -199,7 +208,8 @@ impl PeerRecord for PeerRecordService {
     }
 }
 
-fn part(requests: &[(String, MatchedRequest)]) -> FindHereResponse {
+/// Builds one message of a search result from matching requests, each paired with its decision.
+fn response_with(requests: &[(String, MatchedRequest)]) -> FindHereResponse {
     FindHereResponse {
         decisions: requests.iter().map(|(decision, _)| decision.clone()).collect(),
         request_ids: requests.iter().filter_map(|(_, request)| request.request_id.clone()).collect(),
@@ -233,7 +243,7 @@ pub(super) async fn list_copies(peers: &Peers, node: NodeId) -> Result<Stamps, S
         .map_err(|_| format!("no answer within {LIST_COPIES_TIMEOUT:?}"))?
     {
         Ok(response) => Ok(stamps_from_wire(&response.into_inner().copies)),
-        // An older release takes copies only from their own nodes.
+        // An older release does not pass its copies on to other nodes, so it has none to offer.
         Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Stamps::new()),
         Err(status) => Err(status.message().to_owned()),
     }
@@ -254,6 +264,7 @@ pub(super) async fn find(
         while let Some(part) = parts.message().await? {
             found.is_recorded |= part.is_recorded;
             found.missing.extend(part.missing);
+            // An older release leaves this field empty. The error then becomes the advice to upgrade, below.
             let requests = serde_json::from_slice::<Vec<(String, MatchedRequest)>>(&part.requests);
             found.requests.extend(
                 requests.map_err(|_| Status::unimplemented("it cannot distinguish the rows of a request"))?,
@@ -272,19 +283,19 @@ pub(super) async fn find(
     })
 }
 
-/// Has another node erase from all its stores.
+/// Asks another node to erase the matching data from all its stores, such as tables and caches.
 pub(super) async fn erase(peers: &Peers, node: NodeId, erasure: &Erasure) -> Result<ErasedCounts, String> {
     let mut client = client(peers, node)?;
     let request = EraseHereRequest { erasure: json(erasure) };
     let response = await_erasure(peers, node, client.erase_here(request)).await?;
-    // A newer release may have further stores.
+    // A newer release may report stores that this one does not know. Their counts are ignored.
     let counts: BTreeMap<String, u64> =
         serde_json::from_slice(&response.counts).map_err(|error| error.to_string())?;
     let known = |(store, count): (String, u64)| Some((serde_json::from_value(store.into()).ok()?, count));
     Ok(counts.into_iter().filter_map(known).collect())
 }
 
-/// Has another node delete its copies of other nodes' tables.
+/// Asks another node to delete its copies of other nodes' tables.
 pub(super) async fn drop_copies(peers: &Peers, node: NodeId) -> Result<(), String> {
     let request = ForgetHereRequest { only_copies: true, ..ForgetHereRequest::default() };
     await_erasure(peers, node, client(peers, node)?.forget_here(request)).await.map(drop)

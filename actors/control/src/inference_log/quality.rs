@@ -1,4 +1,6 @@
 //! Measures a model's quality: the worker process joins the logged predictions with their labels.
+//!
+//! To replay a version means to run it on logged inputs, to get its predictions for requests that it did not serve.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -82,12 +84,14 @@ pub struct QualityWork {
     pub out: PathBuf,
 }
 
-/// The reason why a version cannot be replayed on a log that has these names only as hashes, or not at all.
+/// Explains why a version cannot be replayed: one of its inputs is among the fields that are logged only as a hash
+/// (`hashed`), or a required input is among those that are not logged (`dropped`). Returns `None` if neither applies.
 pub fn not_replayed_reason(signature: &Signature, hashed: &[String], dropped: &[String]) -> Option<String> {
-    let inputs = || signature.inputs.iter();
-    let hashed = names::matching(hashed, inputs().map(|input| input.name.as_str())).into_iter().min();
+    let inputs = signature.inputs.iter().map(|input| input.name.as_str());
+    // Of several affected inputs, the message names the first in alphabetical order.
+    let hashed_input = names::matching(hashed, inputs).into_iter().min();
     let required = signature.essential_inputs().map(|input| input.name.as_str());
-    let (input, how) = match hashed {
+    let (input, how) = match hashed_input {
         Some(input) => (input, "is logged only as a hash"),
         None => (names::matching(dropped, required).into_iter().min()?, "is not logged"),
     };
@@ -98,20 +102,22 @@ impl InferenceLog {
     /// The report includes everything that any node has logged until now. Errors in the label table or the query
     /// are a [`InferenceLogError::Mistake`].
     pub async fn quality(&self, request: QualityRequest) -> Result<QualityReport, InferenceLogError> {
-        let record = &self.record;
+        let log = &self.record;
         let mut notes = Vec::new();
-        let copied = record.bring_up_to_date(&TableChoice::for_quality_of(&request.model), &mut notes).await;
+        // Flush this node's buffered predictions, and copy the tables of the other nodes.
+        let copied = log.bring_up_to_date(&TableChoice::for_quality_of(&request.model), &mut notes).await;
         let predictions = copied.tables(&request.model);
         let shadows = copied.tables(SHADOWS);
-        let state = record.consensus.applied().state;
+        let state = log.consensus.applied().state;
         let capture = captures(&state).find(|(model, _)| *model == request.model);
         let (hashed, dropped) = capture.map(|(_, capture)| (capture.hash, capture.drop)).unwrap_or_default();
-        // The labels of a prediction are logged later than it.
+        // Without an external label table, the labels come from the inference log, up to `after` later than their
+        // predictions. Rows that were lost in that extra time therefore affect the report too.
         let labelled_within =
             if request.query.labels.is_none() { request.query.after.map_or(0, micros) } else { 0 };
         let period = request.query.from_us..request.query.until_us.saturating_add(labelled_within);
-        let lost = record.note_on_losses(&[&request.model], &period);
-        let hash_key = hash_key(&record.consensus);
+        let loss_note = log.note_on_losses(&[&request.model], &period);
+        let hash_key = hash_key(&log.consensus);
         let file = tempfile::NamedTempFile::new()?;
         let task = QualityWork {
             request,
@@ -128,9 +134,10 @@ impl InferenceLog {
             Ok(_) => serde_json::from_slice(&tokio::fs::read(file.path()).await?)
                 .map_err(|error| InferenceLogError::Failed(error.to_string()))?,
         };
-        notes.extend(record.note_on_deleted_copies(&copied));
+        notes.extend(log.note_on_deleted_copies(&copied));
+        // Lost rows never come back, so their note does not mark the report as incomplete.
         report.is_incomplete = !notes.is_empty();
-        report.notes.extend(notes.into_iter().chain(lost));
+        report.notes.extend(notes.into_iter().chain(loss_note));
         Ok(report)
     }
 }

@@ -1,7 +1,10 @@
 //! Finds out that this node has started from an older state of its disk, such as a snapshot.
 //!
-//! A node marks each change of its tables on its disk, and notifies the voters. If one of them knows of a later change
-//! than the disk does, the node takes back what other members have copied since, and the Raft log gets a note.
+//! Before each change to its inference log tables, a node writes a mark to its disk. A mark is a file with the stamp of
+//! the change: the node's boot number and the time. The node also sends this stamp to the Raft voters.
+//!
+//! If, after a start, a voter knows of a later change than the mark does, the disk is an older one. The node then
+//! restores its tables from the copies that other members have, and records the possible loss of rows in the Raft log.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -27,17 +30,18 @@ use super::transfer::{CopyError, client};
 
 /// File that records the time of this disk's last change. It stays if a user replaces only the tables, which are then
 /// accepted as they are.
-const MARK: &str = "mark";
+const MARK_FILE: &str = "mark";
 /// Folder with the marks of other members.
-const MARKS: &str = "marks";
+const PEER_MARKS_FOLDER: &str = "marks";
 /// File with the starts that have not been checked with all voters, and the limit on their number.
-const STARTS: &str = "starts";
+const STARTS_FILE: &str = "starts";
 const STARTS_MAX: usize = 16;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// At a start, the tables wait this long for a quorum, and then as long for the other members.
+/// The check at startup waits this long for a quorum, and then as long again for the answers of the other members. The
+/// tables cannot be written meanwhile.
 const STARTUP_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest time between two messages to the voters.
-const PAUSE: Duration = Duration::from_millis(250);
+const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_millis(250);
 
 #[derive(Default)]
 pub(super) struct DiskHistory {
@@ -88,7 +92,8 @@ impl InferenceLogInner {
             return Ok(());
         }
         let mark = self.mark_of(self.consensus.node_id(), self.next_stamp());
-        let file = self.folder.join(MARK);
+        let file = self.folder.join(MARK_FILE);
+        // A second mark inside the folder of the tables identifies their owner, wherever that folder is copied to.
         let write = move || mark.write(&tables.join(OWNER)).and_then(|_| mark.write(&file))?.sync_data();
         tokio::task::spawn_blocking(write).await.map_err(io::Error::other)??;
         self.disk.state.lock().last = Some(mark.change);
@@ -96,24 +101,26 @@ impl InferenceLogInner {
         Ok(())
     }
 
-    /// Runs once, before the tables are written or listed.
+    /// Asks the other members whether this disk is outdated, and restores the tables if so. Runs once, before the
+    /// tables are written or listed.
     pub(super) async fn check_disk(self: Arc<Self>, _writing: OwnedMutexGuard<WriterState>) {
-        let Some(change) = self.change_in(&self.folder.join(MARK), self.consensus.node_id()) else {
-            // A snapshot from before the first row must have a mark too.
+        let Some(change) = self.change_in(&self.folder.join(MARK_FILE), self.consensus.node_id()) else {
+            // The disk has no mark yet. Write one now, so that even a snapshot without rows can be recognised as old.
             if let Err(error) = self.mark_change().await {
                 tracing::warn!(%error, "the inference log cannot be written");
             }
             return;
         };
-        let mut unchecked = Start::read_all(&self.folder.join(STARTS));
+        // Store this start on disk, so that its check continues after a restart.
+        let mut unchecked = Start::read_all(&self.folder.join(STARTS_FILE));
         unchecked.drain(..unchecked.len().saturating_sub(STARTS_MAX - 1));
         unchecked.push(Start { last_change: change, at: self.next_stamp() });
-        if let Err(error) = Start::write_all(&unchecked, &self.folder.join(STARTS)) {
+        if let Err(error) = Start::write_all(&unchecked, &self.folder.join(STARTS_FILE)) {
             tracing::warn!(%error, "the inference log cannot be written");
         }
         *self.disk.state.lock() = Changes { last: Some(change), unchecked, older: Vec::new() };
         self.disk.has_changed.notify_one();
-        // An older disk does not know all members.
+        // Catch up with the Raft log first, because the member list on an older disk may be incomplete.
         let _ = self.consensus.linearize(STARTUP_CHECK_TIMEOUT).await;
         let (reachable, silent) = self.others();
         let answers =
@@ -156,6 +163,7 @@ impl InferenceLogInner {
         Ok(())
     }
 
+    /// Records each start from an older disk in the Raft log. A start whose proposal fails is left for the next call.
     async fn report_older_disk(&self) {
         let older = self.disk.state.lock().older.clone();
         for start in older {
@@ -167,7 +175,7 @@ impl InferenceLogInner {
             let until = start.at.at;
             if self.propose(MemberCommand::NoteRestoredDisk { node_id, since, until }).await.is_ok() {
                 self.disk.state.lock().older.retain(|other| *other != start);
-                // Otherwise the next start would find the same again.
+                // Without a new mark, the next start would report this disk as outdated again.
                 let _ = self.mark_change().await;
             }
         }
@@ -180,6 +188,7 @@ impl InferenceLogInner {
         loop {
             let _ = tokio::time::timeout(pause, self.disk.has_changed.notified()).await;
             let Some(change) = self.disk.state.lock().last else { continue };
+            // Notify the reachable voters that have not confirmed this change yet.
             let mut voters = self.consensus.status().voters;
             voters.retain(|node| *node != self.consensus.node_id());
             notified.retain(|node, _| voters.contains(node));
@@ -193,15 +202,20 @@ impl InferenceLogInner {
                 self.report_older_disk().await;
             }
             let is_settled = notified.len() == voters.len() && self.disk.state.lock().older.is_empty();
-            if is_settled && !std::mem::take(&mut self.disk.state.lock().unchecked).is_empty() {
-                let _ = fs::remove_file(self.folder.join(STARTS));
+            if is_settled {
+                // Every voter has answered, so the remaining starts need no further check.
+                let checked = std::mem::take(&mut self.disk.state.lock().unchecked);
+                if !checked.is_empty() {
+                    let _ = fs::remove_file(self.folder.join(STARTS_FILE));
+                }
             }
             pause = if is_settled { self.config.interval } else { RETRY_AFTER };
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ANNOUNCE_INTERVAL_MIN).await;
         }
     }
 
-    /// Returns the nodes that have answered, each with the stamps of its copy of this node.
+    /// Sends `change` to the nodes. If an answer shows that a start was from an older disk, moves that start from
+    /// `unchecked` to `older`. Returns the nodes that have answered, each with the stamps of its copy of this node.
     async fn notify_nodes(&self, nodes: Vec<NodeId>, change: CopyStamp) -> Vec<(NodeId, TableStamps)> {
         let me = self.consensus.node_id();
         let notify = |node: NodeId| async move {
@@ -212,8 +226,8 @@ impl InferenceLogInner {
             let NoteChangeResponse { known, copies } = answer.into_inner();
             let known = stamp_from_wire(known.unwrap_or_default());
             let mut state = self.disk.state.lock();
-            let lacks_it = |start: &mut Start| start.last_change < known && known < start.at;
-            let older = Vec::from_iter(state.unchecked.extract_if(.., lacks_it));
+            let lacks_known_change = |start: &mut Start| start.last_change < known && known < start.at;
+            let older = Vec::from_iter(state.unchecked.extract_if(.., lacks_known_change));
             state.older.extend(older);
             Some((node, stamps_from_wire(&copies).remove(&me).unwrap_or_default()))
         };
@@ -229,7 +243,8 @@ impl InferenceLogInner {
         if known.is_none() {
             self.drop_marks_of_removed_nodes()?;
         }
-        // The holder decides this, because the state of a starting node may be old.
+        // Offer this node's copy of the caller's tables, unless their histories have diverged. That is checked here,
+        // because the caller may have just started, and may not know all recorded losses yet.
         let state = self.consensus.applied().state;
         let now = WallTime::from_unix_micros(starling_timing::unix_micros());
         let mut losses = state.members.handovers.losses().filter(|loss| loss.node_id == node);
@@ -241,12 +256,12 @@ impl InferenceLogInner {
     }
 
     fn mark_file_of(&self, node: NodeId) -> PathBuf {
-        self.folder.join(MARKS).join(node.to_string())
+        self.folder.join(PEER_MARKS_FOLDER).join(node.to_string())
     }
 
     fn drop_marks_of_removed_nodes(&self) -> io::Result<()> {
         let state = self.consensus.applied().state;
-        for file in fs::read_dir(self.folder.join(MARKS))?.flatten() {
+        for file in fs::read_dir(self.folder.join(PEER_MARKS_FOLDER))?.flatten() {
             let node = file.file_name().to_str().and_then(|name| name.parse().ok()).map(NodeId::new);
             if node.is_some_and(|node| state.members.was_removed(node)) {
                 fs::remove_file(file.path())?;

@@ -68,6 +68,8 @@ impl Store {
     }
 }
 
+/// The node on which an erasure was requested.
+///
 /// Backgrounds are replicated, so only the node that runs the command erases from them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
@@ -94,6 +96,8 @@ impl InferenceLogInner {
         outcome
     }
 
+    /// Returns the number of erased entries. Decisions that are found in memory are added to `erasure`, so that the
+    /// later stores erase them too.
     async fn erase_from(
         &self,
         store: Store,
@@ -104,7 +108,9 @@ impl InferenceLogInner {
         let model = erasure.model.as_str();
         let requests = erasure.requests();
         let has_requests =
-            !(erasure.rows.is_empty() && erasure.request_ids.is_empty() && erasure.ids.is_empty());
+            !erasure.rows.is_empty() || !erasure.request_ids.is_empty() || !erasure.ids.is_empty();
+        // A store that is a table yields its name and the SQL conditions of the rows to delete. All others are handled
+        // within their arm.
         let (table, conditions) = match store {
             Store::RecentDecisions => {
                 let removed = inference.remove_decision_records(model, EraseFilter::Erased(&requests));
@@ -127,6 +133,7 @@ impl InferenceLogInner {
                 let erased = self.feedback.erase(erasure.clone(), model_id).await;
                 return erased.map_err(|error| InferenceLogError::Failed(error.to_string()));
             }
+            // Feedback belongs to a whole request, so it is deleted only if all rows of that request are.
             Store::Feedback => (REWARDS.to_owned(), erased_rows::complete_requests(erasure)),
             Store::Labels if model.is_empty() => return Ok(0),
             Store::Labels => (labels_table(model), erased_rows::labels(erasure)),
@@ -146,9 +153,10 @@ impl InferenceLogInner {
         Ok(erased)
     }
 
-    /// Removes expired entries from memory. Returns all tables, each with its expired rows.
+    /// Removes expired entries from memory. Returns the names of all tables, each with the condition for its expired
+    /// rows, or with `None` if its rows are not deleted by their own age.
     pub(super) fn expire(&self, cutoffs: &Cutoffs) -> Vec<(String, Option<ExpiredRows>)> {
-        let in_memory = |remove: &dyn Fn(&str, EraseFilter<'_>) -> usize| {
+        let expire_in_memory = |remove: &dyn Fn(&str, EraseFilter<'_>) -> usize| {
             for (model, before) in cutoffs.iter().filter_map(|(model, before)| Some((model, (*before)?))) {
                 remove(model, EraseFilter::Before(before.max(0).unsigned_abs()));
             }
@@ -157,25 +165,26 @@ impl InferenceLogInner {
         let mut tables = Vec::new();
         for store in Store::ALL {
             match store {
-                Store::RecentDecisions => in_memory(&|model, old| {
+                Store::RecentDecisions => expire_in_memory(&|model, old| {
                     inference.remove_served_lists(model, old);
                     inference.remove_decision_records(model, old).len()
                 }),
                 Store::ShadowExamples => {
-                    in_memory(&|model, old| inference.remove_shadow_examples(model, old))
+                    expire_in_memory(&|model, old| inference.remove_shadow_examples(model, old))
                 }
                 Store::RequestErrors => {
-                    in_memory(&|model, old| inference.remove_error_quotations(model, old))
+                    expire_in_memory(&|model, old| inference.remove_error_quotations(model, old))
                 }
-                // A lookup's cache has a lifetime of its own, but a probe's request has none.
-                Store::Caches => in_memory(&|model, _| inference.drop_probe_requests(model)),
-                // The feedback journal has values only while they wait for another node, and drops the rest after
-                // `feedback_horizon`.
+                // The caches of feature lookups expire by themselves. The client requests that are saved for health
+                // probes do not, so they are dropped here.
+                Store::Caches => expire_in_memory(&|model, _| inference.drop_probe_requests(model)),
+                // The feedback journal cleans up by itself. It keeps the values that clients sent only while they wait
+                // for another node, and deletes the rest of each record after `feedback_horizon`.
                 Store::FeedbackJournal => {}
-                // These go with their predictions: see `OutcomeRetention`.
+                // Feedback and labels are deleted when their predictions expire: see `OutcomeRetention`.
                 Store::Feedback => tables.push((REWARDS.to_owned(), None)),
                 Store::Labels => tables.extend(cutoffs.keys().map(|model| (labels_table(model), None))),
-                Store::Shadows => tables.push((SHADOWS.to_owned(), by_model(cutoffs))),
+                Store::Shadows => tables.push((SHADOWS.to_owned(), expired_in_shared_table(cutoffs))),
                 // Background data is kept as long as its version, so that explanations can be reproduced.
                 Store::Backgrounds => {}
                 Store::Predictions => {
@@ -195,16 +204,19 @@ fn all_before(before: i64) -> ExpiredRows {
 
 /// The expired rows of a table that all models share. Rows of models that are no longer logged stay, as their
 /// predictions do.
-fn by_model(cutoffs: &Cutoffs) -> Option<ExpiredRows> {
+fn expired_in_shared_table(cutoffs: &Cutoffs) -> Option<ExpiredRows> {
     let mut by_cutoff: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
     for (model, before) in cutoffs {
-        before.iter().for_each(|before| by_cutoff.entry(*before).or_default().push(model));
+        if let Some(before) = before {
+            by_cutoff.entry(*before).or_default().push(model);
+        }
     }
     let to_condition = |(before, models): (&i64, &Vec<&str>)| {
         Some(format!("{MICROS} < {before} AND {}", is_one_of("model", models)?))
     };
     let alternatives = Vec::from_iter(by_cutoff.iter().filter_map(to_condition));
-    Some(ExpiredRows { condition: any_of(&alternatives), before: *by_cutoff.last_key_value()?.0 })
+    let (latest_cutoff, _) = by_cutoff.last_key_value()?;
+    Some(ExpiredRows { condition: any_of(&alternatives), before: *latest_cutoff })
 }
 
 #[cfg(test)]
@@ -215,15 +227,15 @@ mod tests {
     fn a_model_without_a_retention_keeps_no_rows_of_other_models() {
         let cutoffs =
             |kept_for_ever| Cutoffs::from([("a".to_owned(), Some(90)), ("b".to_owned(), kept_for_ever)]);
-        let expired = by_model(&cutoffs(None)).unwrap();
+        let expired = expired_in_shared_table(&cutoffs(None)).unwrap();
         assert_eq!((expired.condition, expired.before), (format!("{MICROS} < 90 AND model IN ('a')"), 90));
         assert!(
-            by_model(&cutoffs(Some(10)))
+            expired_in_shared_table(&cutoffs(Some(10)))
                 .unwrap()
                 .condition
                 .split(" OR ")
                 .all(|part| part.contains("AND model IN"))
         );
-        assert_eq!(by_model(&Cutoffs::from([("b".to_owned(), None)])), None);
+        assert_eq!(expired_in_shared_table(&Cutoffs::from([("b".to_owned(), None)])), None);
     }
 }

@@ -1,4 +1,7 @@
 //! Flushes a node's journal, the files that buffer its logged predictions, to the Delta tables of the inference log.
+//!
+//! A journal file is also called a segment. Each write runs in a worker process of its own. A file that keeps failing
+//! is quarantined: it is renamed, so that it no longer blocks the later files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,8 +13,7 @@ use starling_engine::thread_priority::Priority;
 use super::node_log::{InferenceLogError, InferenceLogInner, work};
 use super::worker_protocol::LogWork;
 
-/// Maximum number of journal files for one process. If a process fails, only its own journal files are
-/// repeated.
+/// Maximum number of journal files for one worker process. This limits the work to repeat if the process fails.
 const SEGMENTS_AT_ONCE: usize = 16;
 /// A journal file is quarantined if the process fails this often with that journal file alone.
 const TRIES_MAX: u32 = 3;
@@ -34,6 +36,8 @@ impl WriterState {
 }
 
 impl InferenceLogInner {
+    /// At each interval, flushes the journal, resends erasures that other nodes have missed, and has this node's tables
+    /// copied if it is draining. Runs until the node stops.
     pub(super) async fn run_writer(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.config.interval).await;
@@ -58,20 +62,24 @@ impl InferenceLogInner {
     async fn flush_journal(&self, flush_reason: FlushReason) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
         self.journal.seal().await;
-        let mut batch_size = if self.forwards_journal() { 1 } else { SEGMENTS_AT_ONCE };
-        let mut batches = self.accepted_batches().await?;
-        // In a spike, the journal can grow faster than it is written. Later files wait, so that others get the lock.
+        let mut segments_per_write = if self.forwards_journal() { 1 } else { SEGMENTS_AT_ONCE };
+        let mut batch_job_files = self.accepted_batches().await?;
+        // Only the files that exist now are due. Under heavy load, new files can appear faster than they are flushed,
+        // and this call would then never release the lock.
         let mut due = self.journal.segments()?;
         loop {
             let mut segments = self.journal.segments()?;
             segments.retain(|segment| due.contains(segment));
-            segments.truncate(batch_size);
+            segments.truncate(segments_per_write);
             if segments.is_empty() {
-                if batches.is_empty() {
+                if batch_job_files.is_empty() {
                     return Ok(());
                 }
-                // A few files at a time, because a full journal would refuse the predictions of requests.
-                self.journal.adopt(batches.split_off(batches.len().saturating_sub(SEGMENTS_AT_ONCE))).await?;
+                // Continue with the predictions of batch jobs. Their files move into the journal a few at a time,
+                // because a full journal would drop the predictions of live requests.
+                let next_files =
+                    batch_job_files.split_off(batch_job_files.len().saturating_sub(SEGMENTS_AT_ONCE));
+                self.journal.adopt(next_files).await?;
                 due = self.journal.segments()?;
                 continue;
             }
@@ -87,9 +95,9 @@ impl InferenceLogInner {
                     }
                     writing.commits += 1;
                 }
-                // Either one of the journal files or the disk is the cause, so the journal files are tried
-                // one by one.
-                (Err(_), [_, _, ..]) => batch_size = 1,
+                // Several files failed together. Try them one by one, to find out whether one of them is the cause.
+                (Err(_), [_, _, ..]) => segments_per_write = 1,
+                // A single file was rejected, or crashed the process. It is quarantined after its last try.
                 (Err(error @ (InferenceLogError::Mistake(_) | InferenceLogError::Died(_))), [segment])
                     if flush_reason == FlushReason::Timer && writing.count_failed_try(segment) =>
                 {
@@ -108,7 +116,8 @@ impl InferenceLogInner {
         self.append(node, vec![segment], Priority::Background).await
     }
 
-    /// The tables remember the last file of each node, and skip those that they have.
+    /// Writes journal files of `node` to the tables. Safe to repeat: each table remembers the last file that it got
+    /// from each node, and skips the files up to that one.
     async fn append(
         &self,
         node: NodeId,
@@ -125,7 +134,8 @@ impl InferenceLogInner {
 /// Why the journal is written to the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FlushReason {
-    /// Only these failures count as tries of a journal file, because queries may repeat within seconds.
+    /// The periodic flush. Only its failures count towards [`TRIES_MAX`], because repeated queries could otherwise use
+    /// up all tries within seconds.
     Timer,
     /// A query, an erasure or a handover needs the rows.
     Read,

@@ -1,6 +1,8 @@
 //! Downloads the files of inference log tables from another node into a folder.
 //!
 //! Data files come before the Delta log that names them, so an interrupted transfer leaves older, readable tables.
+//!
+//! The node that sends the files is the holder. It sends either its own tables or its copy of another node's tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
@@ -29,8 +31,8 @@ pub(super) const LIST_BYTES_MAX: usize = 32 << 20;
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the next chunk of a file.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
-/// A transfer starts again if the tables are compacted or erased from meanwhile. It keeps the data files that it
-/// has.
+/// Maximum number of tries of a transfer. It starts again if compaction or an erasure changes the tables meanwhile, but
+/// keeps the data files that it has already downloaded.
 const TRIES_MAX: usize = 3;
 /// The value of `copy_of` that requests the peer's own tables.
 const PEER_TABLES: u64 = 0;
@@ -67,10 +69,11 @@ impl From<String> for CopyError {
 /// How the files that a folder already has relate to the tables that are fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Existing<'a> {
-    /// The files are an earlier state of these tables, unless the node has started since, and perhaps from another
-    /// disk.
+    /// The files are an earlier state of these tables, copied at the given stamps (boot number and time). This is only
+    /// trusted if the tables' node has not restarted since, because it may have restarted from another disk.
     Earlier(&'a TableStamps),
-    /// Retention and erasure may have changed them separately, so equal names in the Delta log prove nothing.
+    /// Retention or an erasure may have changed the local files independently of the holder's. Two files of the Delta
+    /// log may then differ although they have the same name.
     Diverged,
 }
 
@@ -79,8 +82,9 @@ pub(super) fn client(peers: &Peers, node: NodeId) -> Result<PeerRecordClient<Pee
     Ok(PeerRecordClient::new(channel).max_decoding_message_size(LIST_BYTES_MAX))
 }
 
-/// Makes the chosen tables in `folder` equal to those of `node` as `holder` has them. The files `kept` stay. If `holder`
-/// is that node, they include everything that it has served until now. Returns their listing.
+/// Downloads the chosen tables of `node` from `holder` into `folder`, and returns the list of their files. Local files
+/// of these tables that the holder lacks are deleted, except for the paths in `kept`. If `holder` is `node` itself, the
+/// tables include everything that it has served until now.
 pub(super) async fn fetch_tables(
     peers: &Peers,
     (holder, node): (NodeId, NodeId),
@@ -90,13 +94,13 @@ pub(super) async fn fetch_tables(
     kept: &[&str],
 ) -> Result<RecordFilesResponse, CopyError> {
     let copy_of = if holder == node { PEER_TABLES } else { node.get() };
-    let is_own = node == peers.identity().node_id;
-    let mut source = Source { client: client(peers, holder)?, copy_of, is_own };
+    let restores_own_tables = node == peers.identity().node_id;
+    let mut source = Source { client: client(peers, holder)?, copy_of, restores_own_tables };
     let transfer = async {
         for _ in 0..TRIES_MAX {
             let listing = source.list(choice).await?;
             let is_complete = source.fetch_all(&listing, folder, choice, existing, kept).await?;
-            // The holder may have replaced its copy by that of another node.
+            // The holder may have replaced a copy during the download, so a copy is listed again and compared.
             if is_complete && (copy_of == PEER_TABLES || source.list(choice).await? == listing) {
                 return Ok(listing);
             }
@@ -113,9 +117,11 @@ pub(super) async fn fetch_background(
     sha256: &str,
     folder: &Path,
 ) -> Result<(), String> {
-    let mut source = Source { client: client(peers, node)?, copy_of: PEER_TABLES, is_own: false };
+    let mut source =
+        Source { client: client(peers, node)?, copy_of: PEER_TABLES, restores_own_tables: false };
     let path = format!("{BACKGROUNDS}/{sha256}");
-    let fetched = while_healthy(peers, node, Box::pin(source.fetch(&path, None, folder))).await?;
+    let expected_bytes = None;
+    let fetched = while_healthy(peers, node, Box::pin(source.fetch(&path, expected_bytes, folder))).await?;
     fetched.map(drop).map_err(|error| error.to_string())
 }
 
@@ -123,8 +129,8 @@ struct Source {
     client: PeerRecordClient<PeerChannel>,
     /// The node whose copy is requested, or [`PEER_TABLES`].
     copy_of: u64,
-    /// Whether this node takes back its own tables.
-    is_own: bool,
+    /// Whether this node restores its own tables from the holder's copy. It then needs a smaller reserve of disk space.
+    restores_own_tables: bool,
 }
 
 impl Source {
@@ -132,14 +138,15 @@ impl Source {
         let listing = self.client.files(RecordFilesRequest { copy_of: self.copy_of, only: choice.to_wire() });
         let listing = tokio::time::timeout(LIST_TIMEOUT, listing).await;
         let mut listing = listing.map_err(|_| format!("no answer within {LIST_TIMEOUT:?}"))??.into_inner();
-        // An earlier release lists all tables, and names no models.
+        // An earlier release leaves `models` empty and ignores `choice`, so both are made up for here.
         let tables = BTreeSet::from_iter(listing.files.iter().filter_map(|file| table_of(&file.path)));
         listing.models.extend(tables.into_iter().filter(|table| is_model_table(table)).map(str::to_owned));
         listing.files.retain(|file| choice.has_file(&file.path));
         Ok(listing)
     }
 
-    /// Returns false if a file was deleted after it was listed.
+    /// Downloads the listed files that are missing or may have changed, and then deletes the obsolete local files.
+    /// Returns false if the holder deleted a file after listing it.
     async fn fetch_all(
         &mut self,
         listing: &RecordFilesResponse,
@@ -148,34 +155,37 @@ impl Source {
         existing: Existing<'_>,
         kept: &[&str],
     ) -> Result<bool, CopyError> {
-        let mut known = listed(folder, choice)?;
+        let mut local_files = listed(folder, choice)?;
         let boot = listing.stamp.unwrap_or_default().boot;
         let mut wanted = Vec::new();
-        for File { path, size_bytes } in in_order(&listing.files) {
-            let is_known = known.remove(path).is_some_and(|bytes| bytes == *size_bytes);
+        for File { path, size_bytes } in in_download_order(&listing.files) {
+            let has_same_size = local_files.remove(path).is_some_and(|bytes| bytes == *size_bytes);
+            let is_from_same_boot = match (existing, table_of(path)) {
+                (Existing::Earlier(stamps), Some(table)) => stamps.get(table).boot == boot,
+                _ => false,
+            };
             // Within one boot of its node, a file of the Delta log keeps its content.
-            let is_unchanged = is_data(path)
-                || matches!((existing, table_of(path)), (Existing::Earlier(stamps), Some(table))
-                    if stamps.get(table).boot == boot && !path.ends_with(LAST_CHECKPOINT));
-            if !(is_known && is_unchanged) {
+            let is_unchanged = is_data(path) || (is_from_same_boot && !path.ends_with(LAST_CHECKPOINT));
+            if !(has_same_size && is_unchanged) {
                 // A file that replaces one of its size needs no space.
-                wanted.push((path, *size_bytes, if is_known { 0 } else { *size_bytes }));
+                let added_bytes = if has_same_size { 0 } else { *size_bytes };
+                wanted.push((path, *size_bytes, added_bytes));
             }
         }
-        let mut lacking_bytes = wanted.iter().map(|(_, _, bytes)| *bytes).fold(0, u64::saturating_add);
-        for (path, size_bytes, bytes) in wanted {
-            if lacking_bytes > 0 {
-                copy_space::check_transfer(folder, lacking_bytes, self.is_own)??;
+        let mut space_needed = wanted.iter().map(|(_, _, bytes)| *bytes).fold(0, u64::saturating_add);
+        for (path, size_bytes, added_bytes) in wanted {
+            if space_needed > 0 {
+                copy_space::check_transfer(folder, space_needed, self.restores_own_tables)??;
             }
-            lacking_bytes = lacking_bytes.saturating_sub(bytes);
-            // Other files may have changed since they were listed.
+            space_needed = space_needed.saturating_sub(added_bytes);
+            // The size is checked only for data files, because other files may have changed since they were listed.
             if !self.fetch(path, is_data(path).then_some(size_bytes), folder).await? {
                 return Ok(false);
             }
         }
-        for gone in known.into_keys().filter(|path| !kept.contains(&path.as_str())) {
-            match fs::remove_file(folder.join(gone)) {
-                // An unfinished file of an earlier transfer, which this one has completed.
+        for obsolete in local_files.into_keys().filter(|path| !kept.contains(&path.as_str())) {
+            match fs::remove_file(folder.join(obsolete)) {
+                // This was a `.part` file of an interrupted transfer, which the download above has renamed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed?,
             }
@@ -190,13 +200,15 @@ impl Source {
         expected_bytes: Option<u64>,
         folder: &Path,
     ) -> Result<bool, CopyError> {
-        let late = |_| format!("no answer within {CHUNK_TIMEOUT:?}");
+        let timed_out = |_| format!("no answer within {CHUNK_TIMEOUT:?}");
         let request = FetchRecordFileRequest { path: path.to_owned(), copy_of: self.copy_of };
-        let chunks =
-            match tokio::time::timeout(CHUNK_TIMEOUT, self.client.fetch_file(request)).await.map_err(late)? {
-                Err(status) if status.code() == Code::NotFound => return Ok(false),
-                answer => answer?.into_inner().map_ok(|response| response.chunk),
-            };
+        let chunks = match tokio::time::timeout(CHUNK_TIMEOUT, self.client.fetch_file(request))
+            .await
+            .map_err(timed_out)?
+        {
+            Err(status) if status.code() == Code::NotFound => return Ok(false),
+            answer => answer?.into_inner().map_ok(|response| response.chunk),
+        };
         let final_path = folder.join(path);
         let temp_path = final_path.with_extension("part");
         fs::create_dir_all(final_path.parent().unwrap_or(folder))?;
@@ -207,9 +219,10 @@ impl Source {
     }
 }
 
-fn in_order(files: &[File]) -> Vec<&File> {
+/// Sorts the data files before the Delta log, and leaves out paths that would lead out of the folder.
+fn in_download_order(files: &[File]) -> Vec<&File> {
     let mut files = Vec::from_iter(files.iter().filter(|file| is_below(&file.path)));
-    // Digits sort before the underscore of the last checkpoint.
+    // `_last_checkpoint` comes after the numbered files that it refers to, because digits sort before `_`.
     files.sort_by_key(|file| (is_in_log(&file.path), &file.path));
     files
 }
@@ -274,7 +287,7 @@ mod tests {
         let files = Vec::from_iter(
             expected.iter().rev().map(|path| File { path: (*path).to_owned(), size_bytes: 1 }),
         );
-        assert_eq!(Vec::from_iter(in_order(&files).iter().map(|file| &file.path)), expected);
+        assert_eq!(Vec::from_iter(in_download_order(&files).iter().map(|file| &file.path)), expected);
         assert_eq!(expected.map(is_data), [true, true, false, false, false, false]);
     }
 

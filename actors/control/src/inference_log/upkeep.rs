@@ -1,6 +1,8 @@
 //! Deletes expired rows and merges small files, in this node's tables and in the copies that no query keeps current.
 //! Writes, queries and `forget` continue meanwhile. A copy is one node's replica of another node's inference log
 //! tables. Outcomes are feedback and labels.
+//!
+//! `forget` is the command that erases rows. A model's cutoff is the time before which its rows have expired.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +24,7 @@ use crate::duration::ManifestDuration;
 
 const TIDY_EVERY: Duration = Duration::from_hours(1);
 const RETRY_AFTER: Duration = Duration::from_mins(5);
-/// A prediction is in its journal at most this long after its response, also if a stream holds it back.
+/// The longest delay between a response and the logging of its prediction, even if a stream job buffers the prediction.
 const LOGGED_WITHIN: Duration = Duration::from_mins(2);
 /// After this many writes the tables are compacted, because each write adds a file to each table.
 const COMMITS_MAX: u32 = 20;
@@ -52,13 +54,14 @@ impl Upkeep {
         if *count >= FAILURES_DISPLAYED { last_reason.clone() } else { String::new() }
     }
 
-    /// Ends any process that uses copies. No other begins while the caller holds `copying`.
+    /// Cancels any maintenance that uses copies, and waits for it to end. No new one can begin as long as the caller
+    /// holds the inference log's `copying` lock.
     pub(super) async fn release_copies(&self) {
         self.copies_cancel_token.lock().cancel();
         drop(self.using_copies.lock().await);
     }
 
-    async fn until_copies_change(
+    async fn run_until_copies_change(
         &self,
         cancellation: &CancellationToken,
         task: &LogWork,
@@ -69,14 +72,14 @@ impl Upkeep {
             () = cancellation.cancelled() => {
                 Err(InferenceLogError::Failed("`forget` or the transfer of a copy has interrupted the work".to_owned()))
             }
-            done = work(task) => done.map(drop),
+            result = work(task) => result.map(drop),
         }
     }
 }
 
 impl InferenceLogInner {
     pub(super) async fn run_upkeep(self: Arc<Self>) {
-        let mut ended = None::<Instant>;
+        let mut last_round_end = None::<Instant>;
         let mut distrusts_clock = false;
         loop {
             tokio::time::sleep(self.config.interval).await;
@@ -86,8 +89,11 @@ impl InferenceLogInner {
                 *self.upkeep.failures.lock() = Failures::default();
                 continue;
             }
+            // `shortened` changes a duration only in tests that speed up time.
             let pause = shortened(if has_failed { RETRY_AFTER } else { TIDY_EVERY });
-            if ended.is_some_and(|at| at.elapsed() < pause) && self.writing.lock().await.commits < COMMITS_MAX
+            // A round starts once the pause is over, or earlier if many writes have left small files.
+            if last_round_end.is_some_and(|at| at.elapsed() < pause)
+                && self.writing.lock().await.commits < COMMITS_MAX
             {
                 continue;
             }
@@ -101,7 +107,7 @@ impl InferenceLogInner {
             let Some(now) = now else { continue };
             self.writing.lock().await.commits = 0;
             let outcome = self.tidy(&state, now).await;
-            ended = Some(Instant::now());
+            last_round_end = Some(Instant::now());
             let mut failures = self.upkeep.failures.lock();
             *failures = match outcome {
                 Ok(()) => Failures::default(),
@@ -113,38 +119,41 @@ impl InferenceLogInner {
         }
     }
 
-    /// Goes on after a failure, and returns the first error.
+    /// Runs one round of maintenance. Continues after a failed step, and returns the first error.
     async fn tidy(&self, state: &State, now: WallTime) -> Result<(), InferenceLogError> {
         let cutoffs = cutoffs(state, now);
         let tables = self.expire(&cutoffs);
-        let own = |tables, outcomes| LogWork::Tidy { place: self.location(), tables, outcomes };
+        let tidy_own_tables = |tables, outcomes| LogWork::Tidy { place: self.location(), tables, outcomes };
         let mut cancellation = self.watch_copies().await;
         let mut outcomes = self.outcome_retention(&cutoffs, now).await;
         if cancellation.is_cancelled() {
-            // Bringing the copies up to date has replaced some.
+            // `outcome_retention` updates the copies, which cancels the token if one is replaced. Repeat with a new
+            // token.
             cancellation = self.watch_copies().await;
             outcomes = self.outcome_retention(&cutoffs, now).await;
         }
-        let mut done = self.delete_leftovers(&cutoffs).await;
+        let mut result = self.delete_leftovers(&cutoffs).await;
         let copies = self.copies()?;
-        // Feedback and labels go first, while their predictions still show that they have expired.
+        // The first pass deletes only feedback and labels. They expire with their predictions, so those predictions
+        // must still exist to identify them.
         if !outcomes.logs.is_empty() {
-            done = done.and(
-                self.upkeep.until_copies_change(&cancellation, &own(Vec::new(), outcomes.clone())).await,
-            );
+            let outcomes_only = tidy_own_tables(Vec::new(), outcomes.clone());
+            result = result.and(self.upkeep.run_until_copies_change(&cancellation, &outcomes_only).await);
             for copy in &copies {
-                done = done.and(self.tidy_copy(copy, &cancellation, Vec::new(), outcomes.clone()).await);
+                result = result.and(self.tidy_copy(copy, &cancellation, Vec::new(), outcomes.clone()).await);
             }
         }
-        done = done.and(work(&own(tables.clone(), OutcomeRetention::default())).await.map(drop));
+        // The second pass deletes the other expired rows, and merges small files.
+        let without_outcomes = tidy_own_tables(tables.clone(), OutcomeRetention::default());
+        result = result.and(work(&without_outcomes).await.map(drop));
         for copy in &copies {
             let cancellation = self.watch_copies().await;
-            done = done
+            result = result
                 .and(self.tidy_copy(copy, &cancellation, tables.clone(), OutcomeRetention::default()).await);
         }
         let _copying = self.copying.lock().await;
         self.retire_empty_copies()?;
-        done
+        result
     }
 
     /// Returns a token that is cancelled before any copy is replaced or deleted.
@@ -157,8 +166,8 @@ impl InferenceLogInner {
         cancellation.clone()
     }
 
-    /// Leaves out the tables that queries keep current. The next query would replace them and so interrupt the work, in
-    /// every round.
+    /// Maintains the tables of a copy that no query has updated recently. The other tables are skipped: the next query
+    /// would replace them, and so would interrupt the maintenance in every round.
     async fn tidy_copy(
         &self,
         copy: &Path,
@@ -173,12 +182,12 @@ impl InferenceLogInner {
         if tables.is_empty() && outcomes.tables.is_empty() {
             return Ok(());
         }
-        // From now on, an update replaces each of these tables as a whole.
+        // These tables are about to differ from their originals, so the next update must replace them completely.
         mark_tables_changed(copy, &stale)?;
         drop(copying);
         let location = copy.display().to_string();
         self.upkeep
-            .until_copies_change(cancellation, &LogWork::Tidy { place: location, tables, outcomes })
+            .run_until_copies_change(cancellation, &LogWork::Tidy { place: location, tables, outcomes })
             .await
     }
 
@@ -200,44 +209,47 @@ impl InferenceLogInner {
         Ok(())
     }
 
-    /// Finds the predictions of all nodes for the models whose feedback or labels may have expired here.
+    /// Collects what is needed to find this node's expired feedback and labels. Their predictions may have been served
+    /// by any node, so the copies of the affected models' tables are updated first.
     async fn outcome_retention(&self, cutoffs: &Cutoffs, now: WallTime) -> OutcomeRetention {
+        // `None` if the tables are in a bucket. Every table is then assumed to exist.
         let folders = self.own_tables().map(|own| [vec![own], self.copies().unwrap_or_default()].concat());
         let may_have_table = |name: &str| {
             folders
                 .as_ref()
                 .is_none_or(|folders| folders.iter().any(|it| it.join(name).join("_delta_log").exists()))
         };
-        let retained = cutoffs.iter().filter_map(|(model, before)| Some((model, (*before)?)));
-        let retained: Vec<_> = retained
+        let expiring_models = cutoffs.iter().filter_map(|(model, before)| Some((model, (*before)?)));
+        let expiring_models: Vec<_> = expiring_models
             .filter(|(model, _)| may_have_table(REWARDS) || may_have_table(&labels_table(model)))
             .collect();
-        if retained.is_empty() {
+        if expiring_models.is_empty() {
             return OutcomeRetention::default();
         }
         let mut notes = Vec::new();
-        let choice = TableChoice::only(retained.iter().map(|(model, _)| *model));
+        let choice = TableChoice::only(expiring_models.iter().map(|(model, _)| *model));
         let copied = self.bring_up_to_date(&choice, &mut notes).await;
         if let Some(note) = notes.first() {
             tracing::warn!(note, "feedback and labels whose predictions cannot be found are kept for now");
         }
         let log = |(model, before): (&String, i64)| (model.clone(), (copied.tables(model), before));
+        // All predictions from before this time have been logged by now.
         let settled =
             now.as_unix_micros().saturating_sub(starling_timing::as_micros(shortened(LOGGED_WITHIN)));
         OutcomeRetention {
-            tables: retained
+            tables: expiring_models
                 .iter()
                 .map(|(model, _)| labels_table(model))
                 .chain([REWARDS.to_owned()])
                 .collect(),
-            logs: retained.into_iter().map(log).collect(),
+            logs: expiring_models.into_iter().map(log).collect(),
             complete_until: notes.is_empty().then_some(settled.cast_signed()),
         }
     }
 }
 
-/// Erases expired entries from a journal file. Its modification time bounds the time of its entries, and so is
-/// preserved.
+/// Erases expired entries from a journal file. No entry is newer than the file's modification time, so that time
+/// decides whether they have expired. It is restored afterwards, because later rounds need it too.
 fn expire_in(segment: &Path, cutoffs: &Cutoffs) -> io::Result<()> {
     let Ok(written) = fs::metadata(segment).and_then(|file| file.modified()) else { return Ok(()) };
     let micros =
@@ -252,6 +264,7 @@ fn expire_in(segment: &Path, cutoffs: &Cutoffs) -> io::Result<()> {
         Some(Entry::Shadow(logged)) => has_expired(&logged.model),
         Some(Entry::Reward(logged)) => has_expired(&logged.model),
         Some(Entry::Label(logged)) => has_expired(&logged.model),
+        // `journal::erase` splits joined entries into single predictions before it calls this closure.
         Some(Entry::Joined(_)) | None => false,
     })?;
     if segment.exists() { fs::File::open(segment)?.set_modified(written) } else { Ok(()) }

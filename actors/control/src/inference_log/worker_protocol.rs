@@ -1,5 +1,7 @@
 //! The requests that a node sends to the inference log's worker process, and the replies.
 //! A piece is a journal file of buffered predictions, and a decision is a prediction id.
+//! Outcomes are feedback and labels, which are deleted when their predictions expire. To forget rows is to erase them
+//! at a user's request. Cases are logged rows that are used again as the inputs of a model version.
 
 #![allow(clippy::disallowed_names, reason = "serde binds each field by its released name")]
 
@@ -111,7 +113,7 @@ pub enum LogWork {
 }
 
 impl LogWork {
-    /// The model that the process's lines in the node's log are about, if that is a single one.
+    /// The model to which the worker's diagnostic messages are attributed. Only quality and drift work has one.
     pub fn model(&self) -> Option<&str> {
         match self {
             Self::Quality(task) => Some(&task.request.model),
@@ -120,7 +122,8 @@ impl LogWork {
         }
     }
 
-    /// Only a process that replays a remote version calls the node.
+    /// The file with the secret that the worker needs to call its node. It makes such calls only to run logged inputs
+    /// through a remote version, which is a model behind an external service.
     pub fn secret_file(&self) -> Option<&std::path::Path> {
         let Self::Quality(task) = self else { return None };
         let versions = task.request.comparison.iter().flat_map(|both| [&both.baseline, &both.candidate]);
@@ -145,7 +148,8 @@ impl LogWork {
         }
     }
 
-    /// Whether an error goes only to a deployer of the model, who may read its rows.
+    /// Whether an error message may quote logged data. That is safe if the error goes only to a deployer of the model,
+    /// who may read its rows anyway.
     pub fn may_quote(&self) -> bool {
         match self {
             Self::Query { may_quote, .. } => *may_quote,
@@ -226,9 +230,11 @@ impl MatchedDecisions {
     /// Adds the result of another node or file.
     pub fn add(&mut self, other: Self) {
         self.requests.extend(other.requests);
+        // `ids` is derived from the condition, so one result's list is enough.
         if self.ids.is_empty() {
             self.ids = other.ids;
         }
+        // A column counts as missing only if every result with recorded rows lacks it.
         if self.is_recorded && other.is_recorded {
             self.missing.retain(|column| other.missing.contains(column));
         } else if other.is_recorded {
@@ -256,12 +262,12 @@ pub struct TablePaths {
     pub events: Option<PathBuf>,
 }
 
-/// Table of rewards. Tables that belong to no model begin with a character that no model's name begins with.
+/// Table of rewards. The names of shared tables begin with `_`, which a model's name cannot begin with.
 pub const REWARDS: &str = "_feedback";
 /// Table of the shadow predictions.
 pub const SHADOWS: &str = "_shadows";
 
-/// Table of a model's labels, as far as the table of rewards cannot describe them.
+/// Table of a model's labels that do not fit into [`REWARDS`], such as labels for a single row or for a request id.
 pub fn labels_table(model: &str) -> String {
     format!("_labels/{model}")
 }

@@ -1,5 +1,8 @@
 //! One attempt at an assignment: the state that all actors of jobs have in common.
 //! An assignment is a job's planning, scoring, commit or stream work that the leader has given to a node.
+//!
+//! A run is one execution of a job, and is divided into partitions. Both are stored in the Raft log as details, which
+//! are named records attached to the job. Their field `on` names the assigned node, and `None` releases the work.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -20,7 +23,7 @@ use super::run::{Partition, Run, RunStage, StoredRun, set_detail};
 use super::scheduler::end_run;
 
 const REASON_BYTES_MAX: usize = 1_500;
-/// A consumer that has run for this long starts its count of failures again.
+/// If the consumer of a stream fails after running for this long, its earlier failures no longer count.
 const CONSUMER_STABLE_AFTER: Duration = Duration::from_mins(1);
 
 /// The services of the node that the actors use.
@@ -72,10 +75,10 @@ impl Attempt {
         result: Result<Vec<DetailUpdate>, WorkError>,
         actor: &ActorRef<WorkerEvent>,
     ) -> Result<(), ActorProcessingErr> {
-        let updates = result.unwrap_or_else(|error| vec![self.failure(&error)]);
+        let updates = result.unwrap_or_else(|error| vec![self.failure_update(&error)]);
         if let Err(rejection) = self.host.propose(updates).await {
             let error = WorkError::Permanent(format!("the log does not take it: {rejection}"));
-            self.host.propose(vec![self.failure(&error)]).await?;
+            self.host.propose(vec![self.failure_update(&error)]).await?;
         }
         actor.stop(None);
         Ok(())
@@ -93,7 +96,7 @@ impl Attempt {
         Partition { on: None, node_seconds: part.node_seconds + self.started.elapsed().as_secs(), ..part }
     }
 
-    /// Replaces the assigned run or partition. The log ignores this if the work was assigned again meanwhile.
+    /// Replaces the assigned run or partition. The update has no effect if the work was reassigned meanwhile.
     pub(super) fn update(&self, value: &impl serde::Serialize) -> DetailUpdate {
         let id = self.assignment.id();
         set_detail(&self.assignment.job, id.detail, id.fencing_token, value)
@@ -102,6 +105,8 @@ impl Attempt {
     /// Ends the run successfully.
     pub(super) fn run_done(&self, note: &str) -> Vec<DetailUpdate> {
         let Assignment { job, run, .. } = &*self.assignment;
+        // If the predictions go into the inference log, record the fencing token of each partition's successful
+        // attempt. The nodes use these tokens to log only the predictions of those attempts.
         let logged = self.assignment.is_captured().then_some(run.index.get());
         let mut updates = if logged.is_some() { store_tokens(job, run) } else { Vec::new() };
         let stored = StoredRun { run: Run { logged, ..self.run() }, ..run.clone() };
@@ -118,8 +123,9 @@ impl Attempt {
         Some(LoggedAttempt { node: stored.part.on?.node, token: stored.index.get() })
     }
 
-    fn failure(&self, error: &WorkError) -> DetailUpdate {
-        // Errors of databases and buckets have several lines, but are shown in tables.
+    /// Returns the update that records a failed attempt on the assigned partition or run.
+    fn failure_update(&self, error: &WorkError) -> DetailUpdate {
+        // Errors of databases and buckets can span several lines. They are joined, to fit into one cell of a listing.
         let mut reason = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
         reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
         let is_permanent = matches!(error, WorkError::Permanent(_));
@@ -132,6 +138,7 @@ impl Attempt {
                 let part = self.partition();
                 self.update(&Partition { tries: part.tries + 1, is_permanent, reason, ..part })
             }
+            // The remaining kinds work on the run as a whole, so a permanent error ends the run.
             _ if is_permanent => end_run(job, run, RunStage::Failed, &reason, Timestamp::now()),
             _ => {
                 let has_died = run.run.has_died || matches!(error, WorkError::Crashed(_));

@@ -1,4 +1,7 @@
-//! Reconciles all jobs on the leader: finds the nodes that can work, and writes the next steps to the log.
+//! Reconciles all jobs on the leader: finds the nodes that can work, and writes the next steps to the Raft log.
+//!
+//! A run is one execution of a job, and is divided into partitions. Both are stored as details, which are named records
+//! attached to the job's resource.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,11 +65,11 @@ impl Controller for JobController {
         let health = self.health.borrow().clone();
         let reports = self.reports.latest(REPORT_AGE_MAX);
         let workers = worker_nodes(state, &reports, &health);
-        let healthy = state.members.iter().map(|member| member.node_id);
+        let members = state.members.iter().map(|member| member.node_id);
         let all_reported =
-            knows_locations(healthy.filter(|node| problem(&health, *node).is_none()), &reports);
+            knows_locations(members.filter(|node| problem(&health, *node).is_none()), &reports);
         let state = Arc::clone(state);
-        // Reconciling many jobs takes a while, and Raft must not wait.
+        // Reconciling many jobs takes a while, and must not block the async threads that also run Raft.
         tokio::task::spawn_blocking(move || decide(&state, &workers, all_reported, now)).await.unwrap_or_else(
             |panic| {
                 tracing::error!(%panic, "jobs could not be reconciled; trying again");
@@ -100,11 +103,12 @@ pub(super) fn worker_nodes(state: &State, reports: &[NodeReport], health: &Clust
     reports.iter().filter_map(worker).collect()
 }
 
-/// Whether each of these nodes has reported the addresses that it may use. A new leader does not know them yet.
+/// Whether each of these nodes has reported the storage locations that it may use. A new leader has no reports yet.
 pub(super) fn knows_locations(mut nodes: impl Iterator<Item = NodeId>, reports: &[NodeReport]) -> bool {
     nodes.all(|node| reports.iter().any(|report| report.node_id == node.get() && report.work.is_some()))
 }
 
+/// Returns the commands that advance all jobs. `all_reported` is the result of [`knows_locations`].
 fn decide(
     state: &State,
     workers: &[WorkerNode],
@@ -113,6 +117,7 @@ fn decide(
 ) -> Vec<ResourceCommand> {
     let parse = |resource| {
         let job = spec_of::<Job>(Arc::as_ref(resource));
+        // A job whose spec cannot be parsed has no version, and gets no message about it.
         let version = job.as_ref().map_or_else(|| Err(String::new()), |job| version_of(state, job));
         ParsedJob::new(resource, job, version, state.cluster.feature_level)
     };
@@ -120,14 +125,16 @@ fn decide(
     let mut details = next_steps(&jobs, workers, now);
     let is_member = |node| state.members.get(NodeId::new(node)).is_some();
     details.extend(jobs.iter().flat_map(|job| removed_consumers(job, is_member)));
+    // Updates that start a run may need a command of their own. Those are moved out of `details`.
     let starts = jobs.iter().filter_map(|job| start::take_from(&mut details, &job.resource, state));
     let starts = Vec::from_iter(starts);
     let statuses: Vec<_> = jobs.iter().filter_map(|job| status(job, workers, all_reported, now)).collect();
-    let drained = jobs.iter().filter(|job| job.resource.is_terminating && active_run(&job.runs).is_none());
+    let ready_to_delete =
+        jobs.iter().filter(|job| job.resource.is_terminating && active_run(&job.runs).is_none());
     set_details(&details)
         .chain(starts)
         .chain(set_statuses(&statuses))
-        .chain(drained.map(|job| finalize(&job.resource)))
+        .chain(ready_to_delete.map(|job| finalize(&job.resource)))
         .collect()
 }
 
@@ -138,6 +145,7 @@ fn version_of(state: &State, job: &Job) -> Result<(String, String), String> {
         Some(version) => {
             version.parse::<VersionRef>().ok().and_then(|wanted| model.version(&wanted)).cloned()
         }
+        // The version with the most traffic, or the newest one if the model has no route.
         None => state.favoured_version(model),
     };
     let version = version.ok_or_else(|| {
@@ -157,10 +165,13 @@ fn status(
     let next = job.schedule.is_some().then(|| cron::due(job, now.wall, now.wall).next);
     let (state, since, reason) = match (active_run(&parsed.runs), parsed.runs.last()) {
         (Some(run), _) => {
+            // Until all nodes have reported, it is unknown whether any of them may access the job's data.
             let problem = if all_reported { access_problem(workers, job) } else { None };
-            match problem {
-                None if !run.run.started.is_empty() => ("running", run.run.started.clone(), String::new()),
-                problem => ("waiting", run.run.due_since().to_owned(), problem.unwrap_or_default()),
+            let has_started = !run.run.started.is_empty();
+            if has_started && problem.is_none() {
+                ("running", run.run.started.clone(), String::new())
+            } else {
+                ("waiting", run.run.due_since().to_owned(), problem.unwrap_or_default())
             }
         }
         (None, Some(run)) => (run.run.state.name(), run.run.ended.clone(), run.run.reason.clone()),

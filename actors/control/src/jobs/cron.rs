@@ -1,4 +1,5 @@
-//! Decides when scheduled runs start, and fills the time of a run into addresses. Pure.
+//! Decides when scheduled runs start, and fills the time of a run into a job's input and output addresses, as in
+//! `s3://bucket/{date}/`. Nothing here reads the clock: callers pass in the time.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -13,6 +14,9 @@ use super::{IfMissed, Job};
 /// If a run cannot start within this time after its scheduled time, it was missed.
 const MISSED_AFTER: Duration = Duration::from_mins(10);
 const HOURS_PER_DAY: usize = 24;
+/// Arguments for a search in a schedule: whether the time at which the search starts may itself be the result.
+const INCLUSIVE: bool = true;
+const EXCLUSIVE: bool = false;
 
 /// Parses a schedule. The caller puts the field's name in front of the error text.
 pub(super) fn parse(schedule: &str) -> Result<Cron, String> {
@@ -23,7 +27,8 @@ pub(super) fn parse(schedule: &str) -> Result<Cron, String> {
 
 /// Checks a new schedule, which must also have at least one date.
 pub(super) fn check(schedule: &str) -> Result<(), String> {
-    let next = parse(schedule)?.find_next_occurrence(&Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC), true);
+    let next =
+        parse(schedule)?.find_next_occurrence(&Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC), INCLUSIVE);
     next.map(drop).map_err(|_| format!("is '{schedule}', which matches no date"))
 }
 
@@ -43,12 +48,14 @@ pub(super) fn due(job: &Job, last: Timestamp, now: Timestamp) -> DueRuns {
 /// hourly schedule still runs in each hour that passes. Any other schedule runs once for each of its times:
 /// if clocks show the time twice, at the first one; if they skip it, at the moment of the change.
 fn last_and_next(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timestamp>) {
-    if cron.pattern.hours.values().len() == HOURS_PER_DAY {
-        let latest = cron.find_previous_occurrence(now, true).ok();
-        let next = cron.find_next_occurrence(now, false).ok();
+    let runs_every_hour = cron.pattern.hours.values().len() == HOURS_PER_DAY;
+    if runs_every_hour {
+        let latest = cron.find_previous_occurrence(now, INCLUSIVE).ok();
+        let next = cron.find_next_occurrence(now, EXCLUSIVE).ok();
         return (latest.map(|at| at.timestamp()), next.map(|at| at.timestamp()));
     }
     let zone = now.time_zone();
+    // The added nanosecond includes a change that happens exactly at `at`.
     let last_clock_change = |at: Timestamp| Some(zone.preceding(at + 1.nanosecond()).next()?.timestamp());
     let to_timestamp = |local_time: Zoned| {
         let local_time = zone.to_ambiguous_zoned(local_time.datetime());
@@ -56,14 +63,15 @@ fn last_and_next(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timesta
         let at = local_time.compatible().ok()?.timestamp();
         if is_skipped { last_clock_change(at) } else { Some(at) }
     };
-    // Before clocks went back, they showed a later time than now.
+    // Just after the clocks were set back, local times repeat. Search from the latest local time that has been reached,
+    // so that the repeated times are not scheduled again.
     let before_change =
         last_clock_change(now.timestamp()).map(|at| (at - 1.second()).to_zoned(zone.clone()).datetime());
-    let local_time = before_change.into_iter().fold(now.datetime(), DateTime::max);
+    let local_time = DateTime::max(now.datetime(), before_change.unwrap_or(now.datetime()));
     // The search treats local time as UTC, which has no clock changes. `to_timestamp` converts its results back.
     let Ok(local_time) = local_time.to_zoned(TimeZone::UTC) else { return (None, None) };
-    let latest = cron.find_previous_occurrence(&local_time, true).ok().and_then(to_timestamp);
-    let next = cron.find_next_occurrence(&local_time, false).ok().and_then(to_timestamp);
+    let latest = cron.find_previous_occurrence(&local_time, INCLUSIVE).ok().and_then(to_timestamp);
+    let next = cron.find_next_occurrence(&local_time, EXCLUSIVE).ok().and_then(to_timestamp);
     (latest, next)
 }
 
@@ -80,7 +88,7 @@ pub(super) fn time_for(job: &Job, text: &str) -> Option<Timestamp> {
         Ok(day) => on_day(day)?,
         Err(_) => text.parse().ok()?,
     };
-    // Rounding up could lead into the next day.
+    // Fractions of a second are cut off, because rounding up could lead into the next day.
     let second = Timestamp::from_second(at.as_second()).ok()?;
     (1970..=9998).contains(&at.to_zoned(job.zone()).year()).then_some(second)
 }
@@ -108,26 +116,27 @@ const PLACEHOLDERS: [(&str, &str); 6] = [
 /// Fills the time of the run into the placeholders of an address.
 pub(super) fn expand_placeholders(address: &str, at: &Zoned) -> String {
     let yesterday = at.checked_sub(1.day()).unwrap_or_else(|_| at.clone());
-    PLACEHOLDERS.iter().filter(|(word, _)| address.contains(word)).fold(
+    PLACEHOLDERS.iter().filter(|(placeholder, _)| address.contains(placeholder)).fold(
         address.to_owned(),
-        |address, (word, form)| {
-            let at = if *word == "{yesterday}" { &yesterday } else { at };
-            address.replace(word, &at.strftime(form).to_string())
+        |address, (placeholder, time_format)| {
+            let at = if *placeholder == "{yesterday}" { &yesterday } else { at };
+            address.replace(placeholder, &at.strftime(time_format).to_string())
         },
     )
 }
 
-/// Refuses unknown placeholders. The text of an error follows the name of the field. Braces around anything
-/// but letters belong to the name of a file.
+/// Refuses unknown placeholders. The caller puts the field's name in front of the error text. Only braces around
+/// letters count as a placeholder; others, as in `{1}`, are taken as part of a file name.
 pub(super) fn check_placeholders(address: &str) -> Result<(), String> {
-    let mut words = address.match_indices('{').filter_map(|(begin, _)| {
-        let word = &address[begin..=begin + address[begin..].find('}')?];
-        word[1..word.len() - 1].chars().all(char::is_alphabetic).then_some(word)
+    let mut placeholders = address.match_indices('{').filter_map(|(begin, _)| {
+        let end = begin + address[begin..].find('}')?;
+        let name = &address[begin + 1..end];
+        name.chars().all(char::is_alphabetic).then_some(&address[begin..=end])
     });
-    match words.find(|word| !PLACEHOLDERS.iter().any(|(known, _)| known == word)) {
-        Some(word) => {
-            let known = PLACEHOLDERS.map(|(word, _)| word).join(", ");
-            Err(format!("has {word} in it, which is not a placeholder; the placeholders are {known}"))
+    match placeholders.find(|placeholder| !PLACEHOLDERS.iter().any(|(known, _)| known == placeholder)) {
+        Some(placeholder) => {
+            let known = PLACEHOLDERS.map(|(placeholder, _)| placeholder).join(", ");
+            Err(format!("has {placeholder} in it, which is not a placeholder; the placeholders are {known}"))
         }
         None => Ok(()),
     }

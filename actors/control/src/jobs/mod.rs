@@ -2,7 +2,10 @@
 //!
 //! On the leader, `scheduler` decides which node does what, and `controller` writes that to the Raft log. On every
 //! node, `runner` reads the assignments and passes them to the `supervisor`, whose actors do the work in worker
-//! processes. ARCHITECTURE.md draws the tree.
+//! processes. ARCHITECTURE.md has a diagram of these actors.
+//!
+//! A run is one execution of a job. Its plan divides the input among the nodes. Bad rows are those that cannot be
+//! scored; in a stream, they are called dead letters.
 
 mod assignment;
 mod attempt;
@@ -58,14 +61,16 @@ pub use self::topic::{check_source, check_target};
 use crate::duration::ManifestDuration;
 use crate::resources::{FieldError, Kind, OneOrMany, Subject};
 
-/// Values of `start`, which may also be a time.
-const STARTS: [&str; 3] = ["earliest", "latest", "committed"];
+/// The keywords that `start` accepts besides a timestamp.
+const START_KEYWORDS: [&str; 3] = ["earliest", "latest", "committed"];
 const BAD_ROWS_MAX: u64 = 1_000;
 /// The feature level of the `onOutage`, `params` and `scores` fields.
 const ON_OUTAGE_SINCE: FeatureLevel = FeatureLevel::new(16);
-/// From this level on, a plan holds its destination, and a run that needs a new plan gets a successor.
+/// From this level on, a job can write to partitions of a table. A plan also stores where the output goes, and a run
+/// whose plan is outdated is replaced by a new run.
 pub const PARTITIONS_SINCE: FeatureLevel = FeatureLevel::new(18);
-/// From this level, a plan has the types of the output, and a table of bad rows has their partition.
+/// From this level on, a plan stores the types of the output columns, and the table of bad rows records the output
+/// partition of each row.
 const OUTPUT_TYPES_SINCE: FeatureLevel = FeatureLevel::new(19);
 const CAPTURE_SINCE: FeatureLevel = FeatureLevel::new(14);
 
@@ -275,7 +280,8 @@ impl Job {
         cron::expand_placeholders(text, &at.to_zoned(self.zone()))
     }
 
-    /// The SQL whose placeholders are filled, by the name of its field. Otherwise `'{date}'` may be a JSON path.
+    /// The SQL texts whose placeholders are filled, each with the name of its field. A job must opt in with
+    /// `placeholders: true`, because `'{date}'` can also be a JSON path in SQL.
     fn sql_with_placeholders(&self) -> impl Iterator<Item = (&'static str, &String)> {
         let fields = if self.placeholders == Some(true) {
             vec![("query", &self.query), ("where", &self.filter)]
@@ -285,7 +291,7 @@ impl Job {
         fields.into_iter().filter_map(|(field, sql)| Some((field, sql.as_ref()?)))
     }
 
-    /// Whether its `query` or `where` has the time of the run.
+    /// Whether the job's `query` or `where` has a placeholder that is filled with the time of the run.
     fn selects_by_time(&self) -> bool {
         self.sql_with_placeholders().any(|(_, sql)| self.fill(sql, &run::Run::default()) != *sql)
     }
@@ -318,17 +324,17 @@ impl Job {
     }
 }
 
-/// Name of the topic for dead letters, on the brokers of `to`. `given` is the name in the document, if it has
-/// one.
-pub fn dead_letters(to: &str, given: Option<&str>) -> String {
+/// Name of the topic for dead letters, on the brokers of `to`. `dead_letter_topic` is the job's `deadLetters`
+/// field, if that is set.
+pub fn dead_letters(to: &str, dead_letter_topic: Option<&str>) -> String {
     let topic = to.rsplit('/').next().unwrap_or_default();
-    given.map_or_else(|| format!("{topic}.dead-letters"), str::to_owned)
+    dead_letter_topic.map_or_else(|| format!("{topic}.dead-letters"), str::to_owned)
 }
 
 /// Whether a stream would read its own predictions or dead letters.
-pub fn reads_own_output(from: &str, to: &str, given: Option<&str>) -> bool {
+pub fn reads_own_output(from: &str, to: &str, dead_letter_topic: Option<&str>) -> bool {
     let brokers = to.rsplit_once('/').map_or(to, |(brokers, _)| brokers);
-    from == to || from == format!("{brokers}/{}", dead_letters(to, given))
+    from == to || from == format!("{brokers}/{}", dead_letters(to, dead_letter_topic))
 }
 
 /// Error for an address for which [`reads_own_output`] is true.
@@ -336,6 +342,7 @@ pub const READS_OWN_OUTPUT: &str =
     "must be another topic than those for answers and dead letters, or they are answered again without end";
 
 impl Job {
+    /// Checks a job that reads from a topic or writes to one. `to_topic` is true if it writes to one.
     fn check_stream(&self, to_topic: bool) -> Result<(), FieldError> {
         let invalid = |field: &str, problem: &str| FieldError::new(format!("spec.{field}"), problem);
         if self.from.all().len() > 1 || !self.is_stream() {
@@ -354,13 +361,13 @@ impl Job {
             let reason = "must name the brokers of `from`, or answers cannot come exactly once; see delivery: atLeastOnce";
             return Err(invalid("to", reason));
         }
-        if let Some(start) = self.start.as_deref().filter(|start| !STARTS.contains(start)) {
+        if let Some(start) = self.start.as_deref().filter(|start| !START_KEYWORDS.contains(start)) {
             let time = start.parse::<jiff::Timestamp>().map(drop);
             time.map_err(|_| {
                 invalid("start", "must be earliest, latest, committed or a time such as 2026-12-21T08:00:00Z")
             })?;
         }
-        // Topic names may contain the time of the run.
+        // Topic names may contain placeholders, so they are checked with an arbitrary time filled in.
         let at = jiff::Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC);
         let to = cron::expand_placeholders(&self.to, &at);
         for from in self.from.all() {
@@ -368,8 +375,9 @@ impl Job {
                 .map_err(|problem| invalid("from", &problem))?;
         }
         check_target(&to).map_err(|problem| invalid("to", &problem))?;
-        if let Some(given) = &self.dead_letters {
-            topic::check_dead_letters(given, &to).map_err(|problem| invalid("deadLetters", &problem))?;
+        if let Some(dead_letter_topic) = &self.dead_letters {
+            topic::check_dead_letters(dead_letter_topic, &to)
+                .map_err(|problem| invalid("deadLetters", &problem))?;
         }
         if self.from.all().iter().any(|from| reads_own_output(from, &self.to, self.dead_letters.as_deref())) {
             return Err(invalid("from", READS_OWN_OUTPUT));
@@ -428,6 +436,7 @@ impl Kind for Job {
         if self.is_stream() || to_topic {
             return self.check_stream(to_topic);
         }
+        // The remaining checks are for batch jobs.
         let reads_database = from.iter().any(|address| address.starts_with(locations::DATABASE));
         if reads_database && from.len() > 1 {
             return Err(invalid("from", "must be one table, and the only source".to_owned()));
@@ -438,15 +447,16 @@ impl Kind for Job {
                 "is for databases, as in from: db://NAME; files have `where`".to_owned(),
             ));
         }
-        // A placeholder must give a valid address, whatever the time.
+        // The addresses must also be valid once their placeholders are filled. Any time will do to check that.
         let filled = |address: &String| self.fill(address, &run::Run::default());
         for (field, address) in from.iter().map(|address| ("from", address)).chain([("to", &self.to)]) {
-            locations::check_filled(&filled(address), field == "to")
+            let is_target = field == "to";
+            locations::check_filled(&filled(address), is_target)
                 .map_err(|problem| invalid(field, problem.to_owned()))?;
         }
-        let is_table =
+        let may_be_delta_table =
             self.format.is_none_or(|it| it == Format::Delta) && !self.to.starts_with(locations::DATABASE);
-        if self.partition_by.as_ref().is_some_and(|columns| columns.is_empty() || !is_table) {
+        if self.partition_by.as_ref().is_some_and(|columns| columns.is_empty() || !may_be_delta_table) {
             let problem = "must name columns of a Delta table; for other outputs, end `to` with a partition such as dt={date}";
             return Err(invalid("partitionBy", problem.to_owned()));
         }
@@ -492,17 +502,19 @@ impl Kind for Job {
         Ok(())
     }
 
+    /// The feature level that the cluster needs for the newest feature that this job uses.
     fn needs(&self) -> FeatureLevel {
-        match (self.on_outage.is_some() || self.params.is_some() || self.scores.is_some(), self.capture) {
-            _ if self.partition_by.is_some()
-                || self.locations().any(|it| locations::has_table_partition(&it)) =>
-            {
-                PARTITIONS_SINCE
-            }
-            _ if self.placeholders.is_some() => ATOMIC_DETAILS_SINCE,
-            (true, _) => ON_OUTAGE_SINCE,
-            (false, Some(_)) => CAPTURE_SINCE,
-            (false, None) => Self::SINCE,
+        if self.partition_by.is_some() || self.locations().any(|it| locations::has_table_partition(&it)) {
+            PARTITIONS_SINCE
+        } else if self.placeholders.is_some() {
+            // `placeholders` was introduced at the same feature level as atomic updates of details.
+            ATOMIC_DETAILS_SINCE
+        } else if self.on_outage.is_some() || self.params.is_some() || self.scores.is_some() {
+            ON_OUTAGE_SINCE
+        } else if self.capture.is_some() {
+            CAPTURE_SINCE
+        } else {
+            Self::SINCE
         }
     }
 

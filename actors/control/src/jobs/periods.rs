@@ -1,5 +1,8 @@
 //! Determines the period that a run of a batch job scores, such as a date, and finds the periods whose output is
 //! missing.
+//!
+//! The job's placeholders decide the length of a period. For example, a job that reads `s3://bucket/{date}/` has one
+//! period for each day, such as `2026-12-21`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +11,11 @@ use jiff::{SignedDuration, Timestamp};
 use super::run::{Run, format_time};
 use super::{Job, Write, cron};
 
-/// Maximum number of missing periods of a job that the log keeps.
+/// Maximum number of missing periods of a job that the Raft log keeps.
 const MISSING_MAX: usize = 100;
 /// Maximum number of scheduled times that are searched for skipped periods. More than the hours of a year.
 const SEARCHED_MAX: usize = 10_000;
-/// Placeholders with the form of their period, the finest first.
+/// Each placeholder with the template for the name of its period, from the shortest period to the longest.
 const PERIOD_FORMATS: [(&str, &str); 6] = [
     ("{hour}", "{date}T{hour}"),
     ("{date}", "{date}"),
@@ -25,27 +28,30 @@ const PERIOD_FORMATS: [(&str, &str); 6] = [
 fn finest_format<'a>(texts: impl Iterator<Item = &'a String> + Clone) -> Option<&'static str> {
     PERIOD_FORMATS
         .into_iter()
-        .find(|(word, _)| texts.clone().any(|text| text.contains(word)))
+        .find(|(placeholder, _)| texts.clone().any(|text| text.contains(placeholder)))
         .map(|(_, period_format)| period_format)
 }
 
-fn inputs(job: &Job) -> Vec<&String> {
+/// The addresses and SQL texts that select the job's input, and that may contain placeholders.
+fn input_texts(job: &Job) -> Vec<&String> {
     job.from.as_slice().iter().chain(job.sql_with_placeholders().map(|(_, sql)| sql)).collect()
 }
 
-/// The finest form among all placeholders of the job.
+/// The template of the shortest period among all placeholders of the job.
 fn period_format(job: &Job) -> Option<&'static str> {
-    finest_format(inputs(job).into_iter().chain([&job.to]))
+    finest_format(input_texts(job).into_iter().chain([&job.to]))
 }
 
-/// Returns the run's time in the job's zone, truncated to the finest placeholder. The exact time is returned instead if
-/// runs at different times of a period score different rows and all their output is kept.
+/// Returns the name of the run's period: its time in the job's zone, truncated to the finest placeholder.
+///
+/// The time is truncated only if two runs in one period are interchangeable, because they read the same input or the
+/// later one replaces the output. Otherwise each run is a period of its own, named by its exact time.
 pub fn period_of(job: &Job, run: &Run) -> String {
     if !run.period.is_empty() {
         return run.period.clone();
     }
-    let is_truncated = !job.only_new
-        && (finest_format(inputs(job).into_iter()).is_some() || job.write == Some(Write::Replace));
+    let input_has_placeholder = finest_format(input_texts(job).into_iter()).is_some();
+    let is_truncated = !job.only_new && (input_has_placeholder || job.write == Some(Write::Replace));
     match period_format(job) {
         Some(period_format) if is_truncated => job.fill(period_format, run),
         _ => run.at.clone(),
@@ -65,17 +71,19 @@ impl MissingPeriod<'_> {
     pub fn command(&self, job: &str) -> String {
         let Run { day, at, run_id, is_dated, .. } = self.run;
         let time = if day.is_empty() { at } else { day };
+        // The caller's own id is repeated only if the run was started for a chosen time (`is_dated`).
         let id = if run_id.is_empty() || !is_dated { String::new() } else { format!(" --run-id {run_id}") };
         format!("starling job run {job} --for {time}{id}")
     }
 }
 
-/// Whether a period stays without its output unless it has a run of its own.
+/// Whether each period needs a run of its own. If not, a later run makes up for one that has failed or was skipped.
 fn has_periods(job: &Job) -> bool {
     !job.is_stream() && !job.only_new && period_format(job).is_some()
 }
 
-/// One scheduled time in `(after, until]` for each of the newest periods that have none of `runs`, the oldest first.
+/// Finds the periods that were scheduled in `(after, until]` but have no run among `runs`. Returns one scheduled time
+/// for each, the oldest first. If there are more than [`MISSING_MAX`], only the newest are returned.
 pub(super) fn without_run<'a>(
     job: &Job,
     runs: impl Iterator<Item = &'a Run>,
@@ -90,7 +98,8 @@ pub(super) fn without_run<'a>(
         let at = cron::due(job, after, until).latest?;
         let run = Run { at: format_time(at), ..Run::default() };
         let period = period_of(job, &run);
-        // The search goes back in time. If the period is longer than an instant, the rest of this hour is skipped.
+        // The search goes back in time, and continues one second before `at`. A truncated period lasts at least an
+        // hour, so in that case it can continue before the start of this hour.
         let minutes = if period == run.at { 0 } else { at.to_zoned(job.zone()).minute() };
         until = at.checked_sub(SignedDuration::from_secs(60 * i64::from(minutes) + 1)).ok()?;
         Some((at, period))
@@ -114,8 +123,8 @@ pub fn missing<'a>(job: &Job, runs: impl Iterator<Item = (&'a str, &'a Run)>) ->
     missing
 }
 
-/// Adjusts the ids of the old runs to delete. The run of a missing period is kept, and a failed run is deleted with
-/// any later run of its period.
+/// Adjusts the ids of the old runs to delete. The run that shows a period to be missing is kept. If a run is deleted,
+/// earlier failed runs of its period are deleted too, because they would otherwise make the period look missing.
 pub(super) fn keep_missing<'a>(job: &Job, runs: &[(&'a str, &'a Run)], to_delete: &mut BTreeSet<&'a str>) {
     if to_delete.is_empty() {
         return;

@@ -1,5 +1,12 @@
 //! Messages between a node and the worker process of a job: JSON, one message a line. The process is always the
 //! same binary as the node.
+//!
+//! A run of a batch job has three steps. Planning divides the input into partitions, also called parts. Scoring writes
+//! the predictions of each partition as named chunks of output, called pieces. The commit makes all pieces visible. A
+//! stream job instead consumes a Kafka topic, and "has had offsets" once its consumer group has had a stored position.
+//!
+//! A detail is a named record that the Raft log stores with the job. A quotation is the part of an error message that
+//! repeats the user's data. A poison row is one that crashes the model.
 
 #![allow(clippy::disallowed_names, reason = "serde binds each field by its released name")]
 

@@ -1,5 +1,8 @@
 //! The stored format of job runs. Each run is a detail of its job, and so is each of its parts (partitions) until the
 //! run ends. A detail is a named JSON record that the Raft log stores with a resource.
+//!
+//! In this file, "the log" is the Raft log, and `about` is the name of a detail. A run's plan divides its input into
+//! parts. A sink is the folder or table that receives the output.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,15 +18,15 @@ use super::protocol::{StartedStream, StreamReport};
 
 /// Maximum number of parts of one run. Each of them takes up space in the log.
 pub const PARTITIONS_MAX: u64 = 1_000;
-/// Number of ended runs that the log keeps for each job, besides those with a caller's id.
+/// Number of ended runs that the log keeps for each job, not counting those that have a [`Run::run_id`].
 pub const RUNS_KEPT: usize = 10;
 
 /// Suffix of [`Run::reason`], after the user's name. It is the only sign in the Raft log that a user cancelled a run.
 pub const CANCELLED_SUFFIX: &str = " cancelled it";
-/// Begins the `reason` of a cancelled run that only records a period which the schedule has skipped.
+/// Prefix of [`Run::reason`] for a period that the schedule has skipped. Such a period is stored as a cancelled run.
 pub(super) const SKIPPED: &str = "it was skipped";
 /// Name of the detail that holds a [`StartedStream`].
-const STARTED: &str = "begun";
+const STARTED_STREAM_DETAIL: &str = "begun";
 
 /// One run of a job, kept as the detail `run ID`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,7 +144,7 @@ impl Run {
         self.state == RunStage::Cancelled && self.reason.ends_with(CANCELLED_SUFFIX)
     }
 
-    /// Whether this is the run's own id or its caller's.
+    /// Whether `name` refers to this run: it is either the generated id, `own_id`, or the id that the caller chose.
     pub fn is_named(&self, own_id: &str, name: &str) -> bool {
         !name.is_empty() && (own_id == name || self.run_id == name)
     }
@@ -235,14 +238,14 @@ pub struct Partition {
 pub struct UnknownCategories(pub BTreeMap<String, u64>);
 
 impl UnknownCategories {
-    /// Keeps the details of a job small.
+    /// Maximum number of inputs in a sum. It keeps the details of a job small.
     const INPUTS_MAX: usize = 8;
 
     fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Adds the counts up. Of many inputs, those with the most values stay.
+    /// Adds the counts up. Keeps only the [`Self::INPUTS_MAX`] inputs with the highest counts.
     pub(super) fn sum<'a>(parts: impl IntoIterator<Item = &'a Self>) -> Self {
         let mut sums = BTreeMap::<&String, u64>::new();
         for (input, count) in parts.into_iter().flat_map(|part| &part.0) {
@@ -279,7 +282,8 @@ pub struct StoredRun {
     pub index: LogIndex,
     /// Time of that entry, in microseconds of the log's time.
     pub changed_at_micros: u64,
-    /// Parts by number, or the consumers of a stream by the id of their node. Parts that no node has had yet are missing.
+    /// Parts by number, or the consumers of a stream by the id of their node. A part appears here only once it has been
+    /// assigned to a node.
     pub parts: BTreeMap<u64, StoredPartition>,
 }
 
@@ -300,7 +304,7 @@ pub fn runs_of(job: &Resource) -> Vec<StoredRun> {
         let Some(id) = about.strip_prefix("run ") else { continue };
         let Ok(run) = serde_json::from_str::<Run>(&detail.text) else { continue };
         let prefix = format!("part {id}/");
-        let run_details = job
+        let part_details = job
             .details
             .range(Arc::from(prefix.as_str())..)
             .take_while(|(about, _)| about.starts_with(&prefix));
@@ -312,7 +316,7 @@ pub fn runs_of(job: &Resource) -> Vec<StoredRun> {
                 StoredPartition { part, index: detail.index, changed_at_micros: detail.at.as_micros() },
             ))
         };
-        let parts = run_details.filter_map(part).collect();
+        let parts = part_details.filter_map(part).collect();
         let id = id.to_owned();
         let index = detail.index;
         let changed_at_micros = detail.at.as_micros();
@@ -337,7 +341,7 @@ pub fn next_id(runs: &[StoredRun], at: Timestamp) -> String {
     id_after(runs.last().map(|last| last.id.as_str()), at)
 }
 
-/// Returns the id of a run for this time, or for a second after the run before it.
+/// Returns the id for the time `at`, but at least one second later than the previous id, `last`.
 pub(crate) fn id_after(last: Option<&str>, mut at: Timestamp) -> String {
     if let Some(last) = last.and_then(time_of) {
         at = at.max(last.saturating_add(jiff::SignedDuration::from_secs(1)).unwrap_or(at));
@@ -353,7 +357,8 @@ pub(super) fn time_of(id: &str) -> Option<Timestamp> {
         .map(|at| at.timestamp())
 }
 
-/// Returns an id as a number. A sink remembers the number up to which it has all runs.
+/// Returns the digits of an id as a number, such as 20261221030000. A sink stores the number of its latest run, and
+/// treats all runs up to that number as written.
 pub fn run_number(id: &str) -> i64 {
     id.chars().filter(char::is_ascii_digit).collect::<String>().parse().unwrap_or_default()
 }
@@ -380,16 +385,16 @@ pub fn set_detail(job: &Resource, about: String, after: LogIndex, value: &impl S
 }
 
 pub(super) fn started_stream(job: &Resource) -> Option<StartedStream> {
-    serde_json::from_str(&job.details.get(STARTED)?.text).ok()
+    serde_json::from_str(&job.details.get(STARTED_STREAM_DETAIL)?.text).ok()
 }
 
-/// The log ignores the update if the consumer of another node was first.
+/// Records that a stream has started. The update has no effect if another node's consumer has changed the detail first.
 pub(super) fn set_started_stream(job: &Resource, stream: &StartedStream) -> DetailUpdate {
-    let after = job.details.get(STARTED).map(|detail| detail.index).unwrap_or_default();
-    set_detail(job, STARTED.to_owned(), after, stream)
+    let after = job.details.get(STARTED_STREAM_DETAIL).map(|detail| detail.index).unwrap_or_default();
+    set_detail(job, STARTED_STREAM_DETAIL.to_owned(), after, stream)
 }
 
-/// Deletes one detail of a job.
+/// Deletes one detail of a job, by marking an update as its last one.
 pub(crate) fn delete_detail(job: &Resource, about: &Arc<str>, detail: &Detail) -> DetailUpdate {
     let about = Arc::clone(about);
     let text = Arc::clone(&detail.text);

@@ -48,8 +48,9 @@ pub(crate) struct JobRunner {
     config: JobsConfig,
     readiness: watch::Receiver<Arc<ReadinessView>>,
     /// Folder for the predictions that go into the inference log.
-    batches: PathBuf,
-    /// Has a key for each current assignment, so that an actor cannot report on work that it has lost.
+    batch_log_folder: PathBuf,
+    /// The latest progress of each current assignment; `None` until its first report. Reports for other keys are
+    /// ignored, so that an actor cannot report on work that was reassigned.
     progress: Mutex<HashMap<AssignmentId, Option<Progress>>>,
 }
 
@@ -66,11 +67,18 @@ impl JobRunner {
     pub(crate) fn new(cluster: &ClusterNode, inference: &Inference, mut config: JobsConfig) -> Arc<Self> {
         let consensus = cluster.consensus.clone();
         let artifacts = cluster.artifacts.clone();
+        // `places` lists the storage locations that jobs may use on this node. Each configured database is one too.
         config.places.extend(config.databases.keys().map(|name| format!("db://{name}")));
-        let batches = batch_logs::folder(cluster.data_dir());
+        let batch_log_folder = batch_logs::folder(cluster.data_dir());
         let readiness = inference.watch_readiness();
-        let runner =
-            Arc::new(Self { consensus, artifacts, config, readiness, batches, progress: Mutex::default() });
+        let runner = Arc::new(Self {
+            consensus,
+            artifacts,
+            config,
+            readiness,
+            batch_log_folder,
+            progress: Mutex::default(),
+        });
         let reported = Arc::clone(&runner);
         inference.reports().add_section(move |report| {
             let progress = reported.progress.lock().values().flatten().cloned().collect();
@@ -81,10 +89,14 @@ impl JobRunner {
 
     /// Starts the supervisor and sends it the assignments after each change. Returns if the supervisor dies.
     pub(crate) async fn run(self: Arc<Self>) {
+        // A node without storage locations takes no work.
         if self.config.places.is_empty() {
             return std::future::pending().await;
         }
-        let Ok((supervisor, mut ended)) = Actor::spawn(None, JobSupervisor(self.clone()), ()).await else {
+        let actor_name = None;
+        let Ok((supervisor, mut supervisor_exit)) =
+            Actor::spawn(actor_name, JobSupervisor(self.clone()), ()).await
+        else {
             return;
         };
         let _kill = KillOnDrop(supervisor.get_cell());
@@ -99,11 +111,12 @@ impl JobRunner {
             let has_changed = |applied: &AppliedState| !applied.state.resources.is_same(&state.resources);
             tokio::select! {
                 changed = applied.wait_for(has_changed) => if changed.is_err() { return },
-                _ = &mut ended => return,
+                _ = &mut supervisor_exit => return,
             }
         }
     }
 
+    /// Keeps the progress of these assignments, adds empty entries for new ones, and forgets all others.
     fn keep_progress_of(&self, assignments: &[Arc<Assignment>]) {
         let mut progress = self.progress.lock();
         let ids = assignments.iter().map(|assignment| assignment.id());
@@ -117,11 +130,13 @@ impl JobRunner {
         let job = assignment.spec.as_ref().ok_or_else(unreadable)?;
         let config = &self.config;
         let version = self.version(assignment, &job.model);
+        // The path of the model's file is empty for tasks that do not load the model.
         let model = match (&task, &version) {
-            // The node's server runs the model for a stream, whichever version a request gets.
+            // A stream sends its messages to the node's server, which chooses the version and runs it.
             (WorkerTask::Consume { .. }, _) => PathBuf::new(),
             (WorkerTask::Commit { .. } | WorkerTask::Compare(_), Some(_)) => PathBuf::new(),
-            // The changed job may name another model.
+            // The job was edited during the run and may now name another model. The version is then not found although
+            // it may still exist, so the commit goes ahead.
             (WorkerTask::Commit { .. }, None) if run.run.revision != resource.revision.get() => {
                 PathBuf::new()
             }
@@ -138,8 +153,10 @@ impl JobRunner {
         let settings = version.as_ref().map(|version| version.settings).unwrap_or_default();
         let python = config.python.clone().zip(version.as_ref()).map(|(python, version)| {
             let state = self.consensus.applied().state;
+            // If some node serves the version in its declared Python environment, the worker must use that one too.
             python.for_version(version, self.readiness.borrow().serves_as_declared(&state, version.digest))
         });
+        // The worker gets the job's spec with the run's time filled into placeholders such as `{date}`.
         let mut spec = serde_json::from_str::<Value>(&resource.document).unwrap_or_default()["spec"].take();
         let from = Vec::from_iter(job.from.as_slice().iter().map(|address| job.fill(address, &run.run)));
         spec["from"] = json!(from);
@@ -147,7 +164,8 @@ impl JobRunner {
         for (field, sql) in job.sql_with_placeholders() {
             spec[field] = json!(job.fill(sql, &run.run));
         }
-        // A job keeps its consumer group and its ledger across a restore, and a new job never gets those of another.
+        // The job's id identifies its Kafka consumer group and its record of committed runs. It includes the id of the
+        // cluster that created the job, so it stays the same after a restore, and no new job can get the same id.
         let cluster = self.consensus.cluster_id_at(resource.uid).uuid().simple().to_string();
         let level = self.consensus.applied().state.cluster.feature_level;
         Ok(WorkerRequest {
@@ -176,10 +194,11 @@ impl JobRunner {
     ) -> Result<Option<AttemptLog>, WorkError> {
         let Some(job) = assignment.spec.as_ref().filter(|job| job.is_captured()) else { return Ok(None) };
         match &request.task {
+            // Planning logs nothing, but fails early if the model has no inference log.
             WorkerTask::Plan(_) => capture_of(&self.consensus.applied().state, &job.model).map(|_| None),
             WorkerTask::Score(task) => {
                 let (log, settings) =
-                    AttemptLog::begin(&self.batches, &self.consensus, assignment, &job.model, task)?;
+                    AttemptLog::begin(&self.batch_log_folder, &self.consensus, assignment, &job.model, task)?;
                 request.log = Some(settings);
                 Ok(Some(log))
             }
@@ -221,6 +240,7 @@ impl JobHost for JobRunner {
             let reason = match (result, exit) {
                 (Some(result), _) => {
                     if let (Ok(_), Some(log)) = (&result, log) {
+                        // The logged predictions would be deleted when `log` is dropped, unless it is kept.
                         let kept = tokio::task::spawn_blocking(|| log.keep()).await;
                         kept.map_err(|panic| WorkError::Transient(panic.to_string()))??;
                     }

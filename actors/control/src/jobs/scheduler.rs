@@ -1,5 +1,8 @@
 //! Decides the next steps of all jobs: which runs begin, which node does what, and which runs are over.
 //! A part is a partition of a run. A detail is a named JSON record that the Raft log stores with a resource.
+//!
+//! A run is one execution of a job. A backfill is a run that a caller has requested for a date of their choice. The
+//! field `on` of a run or part is the node that it is assigned to, and `about` is the name of a detail.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +27,7 @@ const TRIES_MAX: u32 = 5;
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// Number of failures after which the pause of a stream stops growing. A stream is never given up.
 const STREAM_TRIES_MAX: u32 = 3;
-/// Number of ended runs with a caller's id that the log keeps for each job.
+/// Number of ended runs that are kept for each job, among those that the caller has named with an id of their own.
 const NAMED_RUNS_KEPT: usize = 200;
 /// A longer output address is not stored in the run, whose size is limited.
 const OUTPUT_ADDRESS_BYTES_MAX: usize = 400;
@@ -32,7 +35,7 @@ const OUTPUT_ADDRESS_BYTES_MAX: usize = 400;
 const RUNS_WAITING_MAX: usize = 2;
 /// The same limit for jobs whose runs read different files, because their addresses contain the time.
 pub(super) const DATED_RUNS_WAITING_MAX: usize = 100;
-/// If the last scheduled time lies further ahead than this, a wrong clock has noted it.
+/// If the last scheduled time is further in the future than this, it was stored by a leader with a wrong clock.
 const CLOCK_AHEAD_MAX: SignedDuration = SignedDuration::from_mins(10);
 
 /// A job as the leader parses it once in each round.
@@ -75,6 +78,7 @@ pub(super) struct WorkerNode {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SchedulerTime {
     pub wall: Timestamp,
+    /// The time on the Raft log's clock, on which retry delays are measured.
     pub log_micros: u64,
 }
 
@@ -111,7 +115,8 @@ pub(super) fn next_steps(
     let mut open = Vec::new();
     for parsed in jobs {
         let scheduled = scheduled_runs(parsed, now);
-        // Two new runs of one round would get the same id.
+        // If the schedule has acted, a replacement run waits for the next round, because two new runs could get the
+        // same id. For the same reason, only one run is replaced in each round.
         let mut may_create = scheduled.is_empty();
         updates.extend(scheduled);
         updates.extend(expired_details(parsed));
@@ -126,7 +131,8 @@ pub(super) fn next_steps(
             }
             match termination(parsed, run, now) {
                 Some(Termination::End(update)) => updates.push(update),
-                Some(Termination::Replace(reason)) if std::mem::take(&mut may_create) => {
+                Some(Termination::Replace(reason)) if may_create => {
+                    may_create = false;
                     updates.extend(successor::replace(parsed, run, reason, now.wall));
                 }
                 Some(Termination::Replace(_)) => {}
@@ -146,7 +152,7 @@ pub(super) fn next_steps(
         let free_node_for = |index: usize| {
             let (parsed, _) = open[index];
             let job = parsed.job.as_ref()?;
-            free.values().find(|worker| reaches_all(worker, job)).map(|worker| worker.assignee)
+            free.values().find(|worker| may_use_all_locations(worker, job)).map(|worker| worker.assignee)
         };
         let with_work = (0..open.len()).filter(|index| !work[*index].is_empty());
         let next = with_work
@@ -159,7 +165,7 @@ pub(super) fn next_steps(
         let nodes = parsed
             .job
             .as_ref()
-            .map_or(0, |job| workers.iter().filter(|worker| reaches_all(worker, job)).count());
+            .map_or(0, |job| workers.iter().filter(|worker| may_use_all_locations(worker, job)).count());
         updates.push(assign(parsed, run, work[index].remove(0), assignee, nodes, now));
     }
     updates
@@ -167,7 +173,7 @@ pub(super) fn next_steps(
 
 /// Returns a reason if no node may use all addresses of the job.
 pub(super) fn access_problem(workers: &[WorkerNode], job: &Job) -> Option<String> {
-    if workers.iter().any(|worker| reaches_all(worker, job)) {
+    if workers.iter().any(|worker| may_use_all_locations(worker, job)) {
         return None;
     }
     let allowed = || workers.iter().flat_map(|worker| &worker.locations);
@@ -178,7 +184,7 @@ pub(super) fn access_problem(workers: &[WorkerNode], job: &Job) -> Option<String
     ))
 }
 
-fn reaches_all(worker: &WorkerNode, job: &Job) -> bool {
+fn may_use_all_locations(worker: &WorkerNode, job: &Job) -> bool {
     job.locations().all(|address| worker.locations.iter().any(|location| covers(location, &address)))
 }
 
@@ -191,7 +197,7 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     let ParsedJob { resource, runs, .. } = parsed;
     let Some(job) = parsed.job.as_ref().filter(|job| job.schedule.is_some() && !resource.is_terminating)
     else {
-        // A schedule that comes back must not make up for the time without it.
+        // Forget the schedule's state. If a schedule is added again, it must not catch up on the time in between.
         let stored = if parsed.job.is_some() { resource.details.get_key_value(SCHEDULE) } else { None };
         return Vec::from_iter(stored.map(|(about, detail)| delete_detail(resource, about, detail)));
     };
@@ -200,22 +206,26 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     let revision = resource.revision.get();
     let schedule = Vec::from_iter(job.schedule.iter().chain(&job.time_zone).map(String::as_str)).join(" in ");
     let advance_schedule = |last: Timestamp| {
-        let noted = Scheduled { last: last.to_string(), revision, schedule: schedule.clone() };
-        set_detail(resource, SCHEDULE.to_owned(), after, &noted)
+        let schedule_state = Scheduled { last: last.to_string(), revision, schedule: schedule.clone() };
+        set_detail(resource, SCHEDULE.to_owned(), after, &schedule_state)
     };
-    let noted = stored.and_then(|stored| serde_json::from_str::<Scheduled>(&stored.text).ok());
-    let last = noted.filter(|noted| noted.revision == revision || noted.schedule == schedule);
-    let last = last.and_then(|noted| noted.last.parse::<Timestamp>().ok());
-    // A leader with a wrong clock may have noted the time.
+    // Find the last scheduled time that was handled. A new or changed schedule has none, and starts from now.
+    let schedule_state = stored.and_then(|stored| serde_json::from_str::<Scheduled>(&stored.text).ok());
+    let last = schedule_state
+        .filter(|schedule_state| schedule_state.revision == revision || schedule_state.schedule == schedule);
+    let last = last.and_then(|schedule_state| schedule_state.last.parse::<Timestamp>().ok());
     let last = last.filter(|last| last.duration_since(now.wall) <= CLOCK_AHEAD_MAX);
     let Some(last) = last else { return vec![advance_schedule(now.wall)] };
     let DueRuns { latest: Some(latest), run, .. } = cron::due(job, last, now.wall) else { return Vec::new() };
     let mut updates = vec![advance_schedule(latest)];
     let Some(at) = run else { return updates };
-    // A backfill neither replaces the scheduled run, nor is cancelled by it.
+    // `ifRunning` ignores backfills, which have the time of their request in `asked`. A backfill neither replaces the
+    // scheduled run, nor is cancelled by it.
     let active =
         Vec::from_iter(runs.iter().filter(|run| !run.run.state.is_over() && run.run.asked.is_empty()));
     let mut due = Some(Run { at: format_time(at), is_dated: true, ..Run::default() });
+    // A waiting run will also find the files of later runs, so few need to wait, unless each reads its own period.
+    let waiting_max = if job.has_time_placeholder() { DATED_RUNS_WAITING_MAX } else { RUNS_WAITING_MAX };
     match job.if_running {
         IfRunning::Skip if !active.is_empty() => return updates,
         IfRunning::Cancel => {
@@ -224,14 +234,10 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
                 active.iter().map(|run| end_run(resource, run, RunStage::Cancelled, reason, now.wall)),
             );
         }
-        // A waiting run will find all files, unless each run reads the files of its own time.
-        _ if active.len()
-            >= if job.has_time_placeholder() { DATED_RUNS_WAITING_MAX } else { RUNS_WAITING_MAX } =>
-        {
-            due = None
-        }
+        _ if active.len() >= waiting_max => due = None,
         _ => {}
     }
+    // Periods that got no run are stored as cancelled runs, so that users can see which output is missing.
     let skipped_run = |time: Timestamp| {
         let cause = if time == at { "too many runs were waiting" } else { "the cluster was unavailable" };
         Run {
@@ -281,7 +287,7 @@ pub(super) fn end_run(
     let sum =
         |field: fn(&Partition) -> u64| stored.parts.values().map(|stored| field(&stored.part)).sum::<u64>();
     let mut warning = stored.run.warning.clone();
-    // A resumed run has its parts' warning already.
+    // Add the first warning of a part that the run does not have yet. A resumed run may have it from its earlier end.
     let added = stored.parts.values().map(|it| it.part.warning.as_str()).find(|it| !warning.contains(*it));
     if let Some(added) = added {
         warning = if warning.is_empty() { added.to_owned() } else { format!("{warning}. Also, {added}") };
@@ -306,7 +312,7 @@ pub(super) fn end_run(
 
 enum Termination {
     End(DetailUpdate),
-    /// The run gets a successor, for this reason.
+    /// The run is replaced by a new one, its successor, for this reason.
     Replace(&'static str),
 }
 
@@ -317,6 +323,7 @@ fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Op
     let end = |state: RunStage, reason: &str| {
         Some(Termination::End(end_run(resource, stored, state, reason, now.wall)))
     };
+    // A commit whose plan stores the destination does not depend on the job's spec, so a change does not cancel it.
     let commits_its_plan = run.state == RunStage::Committing && run.has_target;
     let reason = cancellation(resource, run).filter(|reason| *reason != CHANGED || !commits_its_plan);
     // A job that this binary cannot read can still be deleted.
@@ -344,7 +351,7 @@ fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Op
             &format!("none of {bad_rows} rows could be scored, and nothing was written"),
         );
     }
-    // The job's limit may have changed since the commit began.
+    // A run that is committing has passed this check, and must not fail because the limit was lowered since.
     if bad_rows > job.errors_max() && run.state != RunStage::Committing {
         return end(
             RunStage::Failed,
@@ -393,7 +400,7 @@ fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) 
         return vec![set_detail(resource, run_name(&stored.id), stored.index, &run)];
     }
     let mut updates = Vec::new();
-    for worker in workers.iter().filter(|worker| reaches_all(worker, job)) {
+    for worker in workers.iter().filter(|worker| may_use_all_locations(worker, job)) {
         let number = worker.assignee.node;
         let member = stored.parts.get(&number).cloned().unwrap_or_default();
         // The pause begins with the second failure. After the first one, the process was most likely killed.
@@ -453,11 +460,12 @@ fn unassigned_work(
     now: SchedulerTime,
 ) -> Vec<Work> {
     let run = &stored.run;
-    let is_free = |on: Option<Assignee>, tries: u32, changed_at_micros: u64| match on {
+    // Work needs a node if its node is gone, or if it has none and its retry delay is over.
+    let needs_node = |on: Option<Assignee>, tries: u32, changed_at_micros: u64| match on {
         Some(assignee) => !available.contains(&assignee),
         None => has_passed(retry_delay(tries), changed_at_micros, now),
     };
-    let is_assignable = parsed.job.is_some() && is_free(run.on, run.tries, stored.changed_at_micros);
+    let is_assignable = parsed.job.is_some() && needs_node(run.on, run.tries, stored.changed_at_micros);
     match run.state {
         RunStage::Waiting | RunStage::Planning if is_assignable => vec![Work::Plan],
         RunStage::Committing if is_assignable => vec![Work::Commit],
@@ -465,7 +473,8 @@ fn unassigned_work(
             let part = |number: u64| stored.parts.get(&number).cloned().unwrap_or_default();
             let parts: Vec<(u64, StoredPartition)> =
                 (0..u64::from(run.parts)).map(|number| (number, part(number))).collect();
-            // Predictions for the inference log wait on the node that scored them, and may be gone with it.
+            // Until the commit, predictions for the inference log exist only on the node that scored them. If that node
+            // is gone, the part is scored again.
             let is_done = |part: &Partition| {
                 part.is_done()
                     && part.logged.is_none_or(|logged| available.iter().any(|it| it.node == logged.node))
@@ -474,7 +483,8 @@ fn unassigned_work(
                 return vec![Work::Commit];
             }
             let open = parts.into_iter().filter(|(_, stored)| {
-                !is_done(&stored.part) && is_free(stored.part.on, stored.part.tries, stored.changed_at_micros)
+                !is_done(&stored.part)
+                    && needs_node(stored.part.on, stored.part.tries, stored.changed_at_micros)
             });
             open.map(|(number, stored)| Work::Part(number, Box::new(stored))).collect()
         }
@@ -482,6 +492,7 @@ fn unassigned_work(
     }
 }
 
+/// Returns the update that gives `work` to `assignee`. `nodes` is the number of nodes that could work for this job.
 fn assign(
     parsed: &ParsedJob,
     stored: &StoredRun,
@@ -500,8 +511,9 @@ fn assign(
             set_detail(job, partition_name(&stored.id, number), stored_part.index, &part)
         }
         Work::Plan => {
-            let (version, digest) = match (&parsed.version, run.version.is_empty()) {
-                (Ok((label, digest)), true) => (label.clone(), digest.clone()),
+            // The version is chosen at the first try, and later tries keep it.
+            let (version, digest) = match &parsed.version {
+                Ok((label, digest)) if run.version.is_empty() => (label.clone(), digest.clone()),
                 _ => (run.version.clone(), run.digest.clone()),
             };
             let started = if run.started.is_empty() { format_time(now.wall) } else { run.started.clone() };
@@ -525,17 +537,15 @@ fn assign(
 /// Deletes the parts and plans of runs that cannot be resumed, and old runs.
 fn expired_details(parsed: &ParsedJob) -> Vec<DetailUpdate> {
     let ParsedJob { resource, runs, .. } = parsed;
-    let old = |is_named: bool, kept: usize| {
-        let ended =
-            runs.iter().filter(move |it| it.run.state.is_over() && it.run.run_id.is_empty() != is_named);
-        ended.rev().skip(kept).map(|run| run.id.as_str())
-    };
-    let mut gone: BTreeSet<&str> = old(false, RUNS_KEPT).chain(old(true, NAMED_RUNS_KEPT)).collect();
+    let ended_newest_first = || runs.iter().rev().filter(|it| it.run.state.is_over());
+    let old_unnamed = ended_newest_first().filter(|it| it.run.run_id.is_empty()).skip(RUNS_KEPT);
+    let old_named = ended_newest_first().filter(|it| !it.run.run_id.is_empty()).skip(NAMED_RUNS_KEPT);
+    let mut expired_runs: BTreeSet<&str> = old_unnamed.chain(old_named).map(|run| run.id.as_str()).collect();
     if let Some(job) = &parsed.job {
         periods::keep_missing(
             job,
             &Vec::from_iter(runs.iter().map(|it| (it.id.as_str(), &it.run))),
-            &mut gone,
+            &mut expired_runs,
         );
     }
     let newest = runs.last().map(|run| run.id.as_str());
@@ -545,11 +555,14 @@ fn expired_details(parsed: &ParsedJob) -> Vec<DetailUpdate> {
             !run.run.state.is_over() || (run.run.state != RunStage::Done && newest == Some(id))
         })
     };
+    // These details are named `KIND RUN_ID` or `KIND RUN_ID/…`, as in `part 20261221T030000Z/0001`.
     let is_expired = |about: &str| match about.split_once(' ') {
-        Some(("run", id)) => gone.contains(id),
-        Some((TOKENS, rest)) => {
-            rest.split('/').next().is_some_and(|id| gone.contains(id) || runs.iter().all(|run| run.id != id))
-        }
+        Some(("run", id)) => expired_runs.contains(id),
+        // The fencing tokens of a run's logged attempts are kept as long as the run.
+        Some((TOKENS, rest)) => rest
+            .split('/')
+            .next()
+            .is_some_and(|id| expired_runs.contains(id) || runs.iter().all(|run| run.id != id)),
         Some(("part" | ".plan", rest)) => !can_be_resumed(rest.split('/').next().unwrap_or_default()),
         _ => false,
     };

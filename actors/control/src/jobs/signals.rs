@@ -1,5 +1,8 @@
 //! The signals of jobs and streams, for alerts and `starling status`.
-//! A signal is a metric that alerts can watch.
+//! A signal is a metric that alerts can watch. A finding is a problem that only `starling status` shows. A probe
+//! computes either of them, and returns a `Reading` for each affected job: an amount, or a fact with its reason.
+//!
+//! A run is one execution of a job. A backfill is a run that a caller has requested for a date of their choice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,19 +52,19 @@ fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
                 .ended
                 .parse()
                 .is_ok_and(|ended| cluster.now.duration_since(ended) < FAILED_DATE_VISIBLE_FOR);
-            let is_requested_date = run.is_dated && !run.asked.is_empty();
-            later.is_empty()
-                || (is_requested_date && is_recent && later.iter().all(|later| later.at != run.at))
+            let is_backfill = run.is_dated && !run.asked.is_empty();
+            later.is_empty() || (is_backfill && is_recent && later.iter().all(|later| later.at != run.at))
         };
-        let is_failure =
-            |(at, run): &(usize, &&Run)| run.state == RunStage::Failed && still_counts(run, &ended[at + 1..]);
+        let is_failure = |(index, run): &(usize, &&Run)| {
+            run.state == RunStage::Failed && still_counts(run, &ended[index + 1..])
+        };
         let (_, run) = ended.iter().enumerate().rfind(is_failure)?;
         Some(Reading { since: run.ended.parse().ok(), ..Reading::fact(subject(job), run.reason.clone()) })
     };
     all_of::<Job>(cluster.state).filter_map(failed).collect()
 }
 
-/// A run fails only after its last try, which takes minutes.
+/// Reports batch runs that keep retrying. They count as failed only after their last try, which is minutes later.
 fn retrying_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let retrying = |job: &Arc<Resource>| {
         let runs = runs_of(job);
@@ -69,9 +72,10 @@ fn retrying_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
         if spec_of::<Job>(job)?.is_stream() {
             return None;
         }
-        let open = stored.parts.values().map(|it| &it.part).filter(|part| part.pieces.is_empty());
-        let mut failures =
-            [(stored.run.tries, &stored.run.reason)].into_iter().chain(open.map(|it| (it.tries, &it.reason)));
+        let unfinished = stored.parts.values().map(|it| &it.part).filter(|part| !part.is_done());
+        let mut failures = [(stored.run.tries, &stored.run.reason)]
+            .into_iter()
+            .chain(unfinished.map(|it| (it.tries, &it.reason)));
         let (tries, reason) =
             failures.find(|(tries, reason)| *tries >= FAILURES_MIN && !reason.is_empty())?;
         Some(Reading::fact(subject(job), format!("its run is tried again after {tries} failures: {reason}")))
@@ -81,7 +85,10 @@ fn retrying_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
 
 fn missing_dates(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let missing = |resource: &Arc<Resource>| {
-        let runs = Some(runs_of(resource)).filter(|runs| runs.iter().any(|it| it.run.has_failed()))?;
+        let runs = runs_of(resource);
+        if !runs.iter().any(|it| it.run.has_failed()) {
+            return None;
+        }
         let mut missing =
             periods::missing(&spec_of(resource)?, runs.iter().map(|it| (it.id.as_str(), &it.run)));
         missing.retain(|it| !it.run.is_cancelled_by_user());
@@ -147,11 +154,12 @@ fn stream_lags(cluster: &ClusterView<'_>) -> Vec<Reading> {
 
 fn stream_errors(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let knows_all_nodes = knows_locations(cluster.live.iter().copied(), cluster.reports);
-    // An unhealthy node has a signal of its own, so it counts as a worker here.
+    // The default health treats all nodes as healthy. An unhealthy node is reported by a signal of its own, and should
+    // not also appear as an error of the stream.
     let workers = worker_nodes(cluster.state, cluster.reports, &ClusterHealth::default());
     let reported = consumer_reports(cluster);
     let error = |job: &Arc<Resource>| {
-        // The report of a running process replaces the reason that an earlier process has left in the log.
+        // The report of a running process replaces the reason that an earlier process has left in the Raft log.
         let reason = match reported.get(&job.uid.get()) {
             Some((_, reason)) => reason.clone(),
             None if knows_all_nodes => blocker(job, &spec_of(job).filter(Job::is_stream)?, &workers)?,
@@ -166,7 +174,7 @@ fn stream_errors(cluster: &ClusterView<'_>) -> Vec<Reading> {
 pub(super) fn blocker(stream: &Resource, job: &Job, workers: &[WorkerNode]) -> Option<String> {
     let runs = runs_of(stream);
     let consumers = active_run(&runs)?.parts.values().map(|stored| &stored.part);
-    // A node that has not reported may be working well.
+    // Ignore the earlier failures of a consumer whose node has sent no report, because it may be working again.
     let is_known =
         |part: &&Partition| part.on.is_none_or(|on| workers.iter().any(|worker| worker.assignee == on));
     let mut failed = consumers.filter(|part| part.tries >= FAILURES_MIN && !part.reason.is_empty());

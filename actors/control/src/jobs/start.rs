@@ -1,5 +1,8 @@
-//! Decides what a request for a run does: it creates a run, joins the one with the same id, or resumes it. Pure.
+//! Decides what a request for a run does: it creates a run, joins the one with the same id, or resumes it.
+//! The functions only compute updates, which the caller writes.
+//!
 //! A run is one execution of a batch job. A detail is a named JSON record that the Raft log stores with a resource.
+//! A run's plan divides its input into parts. A run has a generated id, and may also have a `run_id` from its caller.
 
 use jiff::Timestamp;
 use starling_domain::resources::{ATOMIC_DETAILS_SINCE, DETAILS_FOR_STARTS_MAX, DetailUpdate};
@@ -14,7 +17,7 @@ use super::{Job, PARTITIONS_SINCE, Write, cron};
 use crate::resources::document::spec_of;
 
 /// Every start changes this detail, so that only one of two simultaneous starts is written.
-const RUNS: &str = ".runs";
+const START_GUARD: &str = ".runs";
 /// The same limit as in Airflow.
 const RUN_ID_CHARACTERS_MAX: usize = 250;
 
@@ -57,19 +60,22 @@ pub fn decide(
     let key = &resource.key;
     let runs = runs_of(resource);
     let wanted = wanted_run(job, request, now)?;
-    let known = runs.iter().rfind(|known| request.run_id == Some(&known.run.run_id));
-    let warning = request.time.and_then(|time| ignored_date(job).or_else(|| other_date(job, time, &wanted)));
+    let existing = runs.iter().rfind(|existing| request.run_id == Some(&existing.run.run_id));
+    let warning = request
+        .time
+        .and_then(|time| ignored_date_warning(job).or_else(|| other_date_warning(job, time, &wanted)));
     let warning = warning.map(|reason| format!("{key} {reason}"));
     let start = |id: &str, updates| Ok(Start { id: id.to_owned(), updates, warning: warning.clone() });
-    if wanted.is_dated && job.only_new && known.is_none_or(|known| known.run.has_failed()) {
+    if wanted.is_dated && job.only_new && existing.is_none_or(|existing| existing.run.has_failed()) {
         let reason =
             "`for` cannot be used with `onlyNew`, which skips the files that any earlier run has scored";
         return Err(StartError::Conflict(reason.to_owned()));
     }
     let mut run = wanted;
-    if let Some(known) = known {
-        let earlier = &known.run;
-        let name = &known.run.run_id;
+    // A run with the requested id is joined, restarted or resumed if possible. Otherwise a new run is created below.
+    if let Some(existing) = existing {
+        let earlier = &existing.run;
+        let name = &existing.run.run_id;
         let is_same_time = earlier.at == run.at || (!run.day.is_empty() && earlier.day == run.day);
         if earlier.is_dated != run.is_dated || (run.is_dated && !is_same_time) {
             let time =
@@ -78,26 +84,34 @@ pub fn decide(
                 "run '{name}' of {key} was started {time}; ask for the same, or choose another run id"
             )));
         }
-        // The input of a run without rows may have come since.
+        // A run that found no rows is repeated instead of joined, because its input may have arrived since.
         let was_empty = earlier.state == RunStage::Done && earlier.rows == 0 && !job.only_new;
         if !earlier.has_failed() && !was_empty {
-            return start(&known.id, Vec::new());
+            return start(&existing.id, Vec::new());
         }
         run.at.clone_from(&earlier.at);
-        let can_resume = resumable(resource, &runs).is_ok_and(|last| last.id == known.id);
+        let can_resume = resumable(resource, &runs).is_ok_and(|last| last.id == existing.id);
         if can_resume && earlier.plan.is_none() {
-            // Nothing was scored, and the version may be the cause.
-            return start(&known.id, vec![set_detail(resource, run_name(&known.id), known.index, &run)]);
+            // Nothing was scored, so the run starts afresh. It chooses its model version again, because the earlier
+            // version may have caused the failure.
+            return start(
+                &existing.id,
+                vec![set_detail(resource, run_name(&existing.id), existing.index, &run)],
+            );
         }
-        // Input that has to be corrected needs a new plan.
+        // These failures repeat until the input is corrected, and corrected input needs a new run with a new plan.
         let would_fail_again = earlier.bad_rows > job.errors_max()
-            || has_only_bad_rows(known)
-            || known.parts.values().any(|part| part.part.is_permanent);
-        // An earlier release would resume without checking the input.
-        if can_resume && !would_fail_again && (level >= PARTITIONS_SINCE || earlier.has_started_commit) {
-            let requested = StoredRun { run: Run { asked: run.asked, ..earlier.clone() }, ..known.clone() };
-            return start(&known.id, resume(resource, &requested, level));
+            || has_only_bad_rows(existing)
+            || existing.parts.values().any(|part| part.part.is_permanent);
+        // Nodes of an earlier release resume without checking whether the input has changed. That is acceptable only
+        // once the commit has started, because the run then keeps its first input anyway.
+        let is_safe_to_resume = level >= PARTITIONS_SINCE || earlier.has_started_commit;
+        if can_resume && !would_fail_again && is_safe_to_resume {
+            let requested =
+                StoredRun { run: Run { asked: run.asked, ..earlier.clone() }, ..existing.clone() };
+            return start(&existing.id, resume(resource, &requested, level));
         }
+        // A new run could append the same rows a second time.
         if earlier.has_started_commit
             && earlier.rows > 0
             && !matches!(job.write, Some(Write::Replace | Write::Fail))
@@ -142,22 +156,19 @@ fn wanted_run(
     })?;
     let is_dated = time.is_some();
     let run_id = run_id.unwrap_or_default().to_owned();
+    // `day` is set only if the caller gave a plain date, without a time.
     let day = time.filter(|time| time.len() == "2026-12-26".len()).unwrap_or_default().to_owned();
     Ok(Run { at: format_time(at), day, is_dated, run_id, asked: format_time(now), ..Run::default() })
 }
 
-/// Warns if the date of a run matters less than its caller expects. The job's name is put before the text.
-fn ignored_date(job: &Job) -> Option<String> {
+/// Warns if the requested date has no effect on what the job reads, or on which output it replaces.
+/// The job's name is put before the text.
+fn ignored_date_warning(job: &Job) -> Option<String> {
     let has_placeholder = |text: &String| job.fill(text, &Run::default()) != *text;
+    let mut input_texts = job.from.as_slice().iter().chain(job.sql_with_placeholders().map(|(_, sql)| sql));
     if job.placeholders.is_none() && job.query.iter().chain(&job.filter).any(has_placeholder) {
         Some("does not fill the placeholders of its `query` or `where`; set `placeholders: true`".to_owned())
-    } else if !job
-        .from
-        .as_slice()
-        .iter()
-        .chain(job.sql_with_placeholders().map(|(_, sql)| sql))
-        .any(has_placeholder)
-    {
+    } else if !input_texts.any(has_placeholder) {
         Some("reads the same rows for every date, because it has no placeholder such as {date} in `from`, `query` or `where`".to_owned())
     } else if job.write == Some(Write::Replace) && !has_placeholder(&job.to) {
         Some(format!(
@@ -169,10 +180,13 @@ fn ignored_date(job: &Job) -> Option<String> {
     }
 }
 
-/// Warns if the job's zone puts a time on another date than the written one. The job's name is put before the text.
-fn other_date(job: &Job, time: &str, run: &Run) -> Option<String> {
+/// Warns if the requested time falls on a different date in the job's time zone than the date that the caller wrote.
+/// The job's name is put before the text.
+fn other_date_warning(job: &Job, time: &str, run: &Run) -> Option<String> {
     let date = job.fill("{date}", run);
-    (!time.replace('-', "").starts_with(&date.replace('-', ""))).then(|| {
+    // Dashes are ignored, because the caller may have written the date as 20261226.
+    let is_same_date = time.replace('-', "").starts_with(&date.replace('-', ""));
+    (!is_same_date).then(|| {
         format!("runs for {date}, which is the date of {time} in its time zone; `for` also takes a date")
     })
 }
@@ -184,8 +198,8 @@ fn is_run_id(id: &str) -> bool {
         && time_of(id).is_none()
 }
 
-/// Only the newest run can be resumed: an older one has lost its parts, and a table would take it for committed. The
-/// text of an error follows the name of the job.
+/// Returns the run that can be resumed, which is always the newest one. The parts of older runs have been deleted, and
+/// an output table treats all runs before its latest one as committed. The job's name is put before an error's text.
 pub fn resumable<'a>(job: &Resource, runs: &'a [StoredRun]) -> Result<&'a StoredRun, &'static str> {
     let last = runs.last().filter(|run| run.run.has_failed());
     let last = last.ok_or("has no run to resume: the last one must have failed or been cancelled")?;
@@ -196,12 +210,12 @@ pub fn resumable<'a>(job: &Resource, runs: &'a [StoredRun]) -> Result<&'a Stored
     }
 }
 
-/// Resumes a run, after its input was compared with its plan. Parts that are written stay written, and all others start
-/// with their full number of attempts.
-pub fn resume(job: &Resource, known: &StoredRun, level: FeatureLevel) -> Vec<DetailUpdate> {
+/// Returns the updates that resume a run. It normally goes back to planning, where its input is compared with its plan.
+/// Finished parts are kept, and the failure counts of all others are reset.
+pub fn resume(job: &Resource, existing: &StoredRun, level: FeatureLevel) -> Vec<DetailUpdate> {
     let replaces = spec_of::<Job>(job).is_some_and(|job| job.write == Some(Write::Replace));
-    let must_finish = known.run.has_started_commit && !replaces;
-    let state = match known.run.plan {
+    let must_finish = existing.run.has_started_commit && !replaces;
+    let state = match existing.run.plan {
         None => RunStage::Waiting,
         Some(_) if must_finish || level < PARTITIONS_SINCE => RunStage::Scoring,
         Some(_) => RunStage::Planning,
@@ -209,35 +223,35 @@ pub fn resume(job: &Resource, known: &StoredRun, level: FeatureLevel) -> Vec<Det
     let warning = if must_finish {
         "it had begun to commit, so it keeps the input of its first try".to_owned()
     } else {
-        known.run.warning.clone()
+        existing.run.warning.clone()
     };
-    // The parts keep their own node seconds, so only the rest is kept here.
-    let partition_seconds: u64 = known.parts.values().map(|part| part.part.node_seconds).sum();
-    let node_seconds = known.run.node_seconds.saturating_sub(partition_seconds);
+    // Ending the run added the working time of its parts to its own. Subtract it, so that it is not counted twice.
+    let partition_seconds: u64 = existing.parts.values().map(|part| part.part.node_seconds).sum();
+    let node_seconds = existing.run.node_seconds.saturating_sub(partition_seconds);
     let ended = String::new();
     let reason = String::new();
-    let run = Run { state, on: None, tries: 0, node_seconds, ended, reason, warning, ..known.run.clone() };
-    let mut updates = vec![set_detail(job, run_name(&known.id), known.index, &run)];
-    for (number, part) in known.parts.iter().filter(|(_, part)| !part.part.is_done()) {
+    let run = Run { state, on: None, tries: 0, node_seconds, ended, reason, warning, ..existing.run.clone() };
+    let mut updates = vec![set_detail(job, run_name(&existing.id), existing.index, &run)];
+    for (number, part) in existing.parts.iter().filter(|(_, part)| !part.part.is_done()) {
         let again = Partition { node_seconds: part.part.node_seconds, ..Partition::default() };
-        updates.push(set_detail(job, partition_name(&known.id, *number), part.index, &again));
+        updates.push(set_detail(job, partition_name(&existing.id, *number), part.index, &again));
     }
     updates
 }
 
-/// Writes updates that create or resume a run. From its feature level on, the command changes nothing if another run of
-/// the job has started since `state`.
+/// Builds the command for updates that create or resume a run. From [`ATOMIC_DETAILS_SINCE`] on, the command changes
+/// nothing if another run of the job has started since `state`.
 pub fn command(mut details: Vec<DetailUpdate>, job: &Resource, state: &State) -> ResourceCommand {
     if state.cluster.feature_level < ATOMIC_DETAILS_SINCE {
         return ResourceCommand::SetDetails { details };
     }
-    let after = job.details.get(RUNS).map(|detail| detail.index).unwrap_or_default();
-    details.push(set_detail(job, RUNS.to_owned(), after, &after.get()));
+    let after = job.details.get(START_GUARD).map(|detail| detail.index).unwrap_or_default();
+    details.push(set_detail(job, START_GUARD.to_owned(), after, &after.get()));
     ResourceCommand::SetDetailsTogether { details }
 }
 
-/// Takes a new run of the job out of the scheduler's updates. The schedule advances, and a predecessor ends, only together
-/// with it.
+/// If the scheduler's `updates` create a run of this job, moves that update into a command of its own. The updates that
+/// advance the schedule or end the replaced run move with it, so that they apply only if the new run is created.
 pub(super) fn take_from(
     updates: &mut Vec<DetailUpdate>,
     job: &Resource,
@@ -251,8 +265,9 @@ pub(super) fn take_from(
         let is_replaced = |it: &DetailUpdate| {
             !it.is_last && serde_json::from_str::<Run>(&it.text).is_ok_and(|run| !run.replaced_by.is_empty())
         };
-        let is_bound = |it: &DetailUpdate| it.uid == job.uid && (&*it.about == SCHEDULE || is_replaced(it));
-        let taken = updates.extract_if(.., |it| is_new(it) || is_bound(it));
+        let belongs_to_start =
+            |it: &DetailUpdate| it.uid == job.uid && (&*it.about == SCHEDULE || is_replaced(it));
+        let taken = updates.extract_if(.., |it| is_new(it) || belongs_to_start(it));
         command(taken.collect(), job, state)
     })
 }

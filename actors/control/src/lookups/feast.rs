@@ -1,4 +1,7 @@
 //! Reads features from a Feast feature server. Each data-plane core has its own pool of connections.
+//!
+//! An entity is what features are looked up for: the values of its join keys, followed by any request data, which Feast
+//! uses to compute features on demand. Feast names a feature `view__name` in responses, and users write `view:name`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,12 +27,12 @@ use crate::resources::connection::{Tls, read_secret};
 
 /// Maximum number of calls of one core at a time. Further requests wait, within their deadline.
 const CALLS_MAX: usize = 64;
-/// The check keeps a connection open, because the server closes idle ones after five seconds.
+/// Interval of the health check. It also keeps a connection open, which the server would close after five idle seconds.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
-/// Shortest time between two replies of a failing server in the node's log.
+/// The error replies of a failing server are written to the node's log at most this often.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Feast converts ids to the type of the entity, and fails the whole call with one of these texts if it cannot.
-const INVALID_ID: [&str; 2] = ["invalid literal for int()", "Value out of range"];
+const INVALID_ID_ERRORS: [&str; 2] = ["invalid literal for int()", "Value out of range"];
 const NOT_A_NUMBER: &str = "the id is not a number of the type that Feast needs";
 
 pub(super) struct FeastClient {
@@ -37,7 +40,8 @@ pub(super) struct FeastClient {
     pools: Vec<Pool>,
     /// When a reply of the server was last written to the node's log.
     logged_at: Mutex<Option<Instant>>,
-    /// An entity of a call that succeeded. It distinguishes a failing id from a failing server.
+    /// An entity from a call that succeeded. If a later call fails but this entity still works, the cause is one of
+    /// that call's ids and not the server.
     known_good_entity: Mutex<Option<Entity>>,
 }
 
@@ -114,6 +118,7 @@ impl FeastClient {
         match self.call(query.core, &entities, query.fields).await {
             Ok(rows) => Ok(rows),
             Err(CallFailure::Other(reason)) => Err(reason),
+            // Feast has raised an exception, which a single id can cause. Further calls find the failing ids.
             Err(CallFailure::Raised(reason)) => {
                 let known_good_entity = self.known_good_entity.lock().clone();
                 failing_ids::isolate(&entities, known_good_entity, reason, call).await
@@ -130,8 +135,10 @@ impl FeastClient {
         if let Some(features) = self.features(core, ids).await? {
             return Ok(features.rows(ids.len(), fields)?);
         }
-        // Ids are grouped by the types they can have, so that an invalid one does not fail the other rows.
+        // Feast has refused the call, because some id does not fit an integer type that is not known here. Group the
+        // ids by the integer types that they fit, and ask for each group separately, so that the valid ids get rows.
         let fits_i32_and_i64 = |part: &Value| {
+            // A value that is not a string counts as fitting both types.
             let part = part.as_str().unwrap_or("0");
             (part.parse::<i32>().is_ok(), part.parse::<i64>().is_ok())
         };
@@ -140,6 +147,7 @@ impl FeastClient {
             groups.entry(id.iter().map(fits_i32_and_i64).collect()).or_default().push(index);
         }
         let mut rows = vec![StoredRow::Missing(NOT_A_NUMBER); ids.len()];
+        // A single group would only repeat the call that was refused.
         if groups.len() == 1 {
             return Ok(rows);
         }
@@ -158,13 +166,15 @@ impl FeastClient {
         Ok(rows)
     }
 
-    /// The parts of the id after its `keys` are request data. They are read as JSON if they can be.
+    /// Returns all features of one id, each with its name. The first `keys` parts of the id are join keys. The others
+    /// are request data, and are parsed as JSON if possible.
     pub(super) async fn read_all(
         &self,
         id: &EntityId,
         keys: usize,
     ) -> Result<Vec<(String, StoredValue)>, String> {
-        let features = self.features(None, &[entity(id, |index| index >= keys)]).await;
+        let any_core = None;
+        let features = self.features(any_core, &[entity(id, |index| index >= keys)]).await;
         let Some(features) = features.map_err(CallFailure::into_text)? else { return Ok(Vec::new()) };
         let columns = features.metadata.feature_names.iter().zip(&features.results);
         let columns = columns.filter(|(name, _)| !self.spec.join_keys().contains(name));
@@ -200,24 +210,24 @@ impl FeastClient {
         if sent.as_ref().is_err_and(|error| matches!(error.kind, ErrorKind::Interrupted(_))) {
             sent = endpoint.client.send(&request).await;
         }
-        let is_invalid_id = |message: &str| INVALID_ID.iter().any(|text| message.contains(text));
+        let is_invalid_id = |message: &str| INVALID_ID_ERRORS.iter().any(|text| message.contains(text));
         match sent.and_then(|response| response.json()) {
             Ok(features) => {
                 *self.known_good_entity.lock() = ids.first().cloned();
                 Ok(Some(features))
             }
             Err(error) if error.rejection().is_some_and(|it| is_invalid_id(&it.message)) => Ok(None),
-            // The address may be a secret.
+            // Only `error.kind` is described, because the full error has the server's address, which may be a secret.
             Err(error) => {
-                let reason = self.log_reply(&describe(&error.kind));
+                let reason = self.log_and_redact(&describe(&error.kind));
                 let has_raised = error.status().is_some_and(|status| status.as_u16() == 500);
                 Err(if has_raised { CallFailure::Raised(reason) } else { CallFailure::Other(reason) })
             }
         }
     }
 
-    /// Returns the description. The server's reply may quote ids, so it goes only to the node's log.
-    fn log_reply(&self, reason: &Reason) -> String {
+    /// Writes the server's reply to the node's log, and returns the reason without that reply, which may quote ids.
+    fn log_and_redact(&self, reason: &Reason) -> String {
         let mut logged_at = self.logged_at.lock();
         if reason.has_quotation() && logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged_at = Some(Instant::now());
@@ -268,11 +278,12 @@ impl FeastResponse {
     }
 }
 
+/// Feast sends a null value of a timestamp feature as `i64::MIN`.
 const NULL_TIMESTAMP: &[u8] = b"-9223372036854775808";
 
 impl FeatureColumn {
-    /// Some online stores report an unknown id as a null that is `PRESENT`, with the time 0. A null timestamp is
-    /// `PRESENT` too, as the smallest integer.
+    /// Returns `None` if the row has no value. The status `PRESENT` does not prove that it has one: some online stores
+    /// use it for an unknown id, with a null value and the event time 0. [`NULL_TIMESTAMP`] has this status too.
     fn value(&self, row: usize) -> Option<StoredValue> {
         self.statuses.get(row).filter(|status| *status == "PRESENT")?;
         let time = self.event_timestamps.get(row).and_then(|time| time.parse::<jiff::Timestamp>().ok());
@@ -283,7 +294,7 @@ impl FeatureColumn {
 }
 
 impl Endpoint {
-    /// Reads the secrets. `known` keeps its connections if the address is the same.
+    /// Reads the URL and the token. If the previous endpoint, `known`, has the same URL, its connections are reused.
     async fn read(
         spec: &FeastSpec,
         tls: Option<&Tls>,
@@ -318,7 +329,7 @@ impl Endpoint {
         url
     }
 
-    /// Any response counts as reachable, because a gateway may not pass `/health` on.
+    /// Any response but a server error counts as reachable, because a gateway may not pass `/health` on.
     async fn unreachable_reason(&self) -> Option<String> {
         let request = Request::get(&self.url("health")).credentials(self.credentials.as_ref());
         let request = request.retry(Retry::NEVER).follow_redirects(false).timeout(DEADLINE_MAX);
@@ -330,6 +341,7 @@ impl Endpoint {
     }
 }
 
+/// Checks the server's health periodically, and publishes the endpoint and any problem.
 /// Reads the secrets again for each check, so a token in a file can be changed.
 async fn keep_checking(
     spec: Arc<FeastSpec>,

@@ -1,6 +1,8 @@
 //! `kind: Inputs`: the inputs of a model that come from lookups. The resource has the name of its model.
 //! A lookup is a declared feature store from which models get inputs. A binding maps one input to a field of that
 //! store.
+//!
+//! Problems with bindings appear in `starling status` as findings, with one `Reading` for each affected model.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,8 +25,10 @@ use crate::resources::{FieldError, Kind, Subject, all_of, describe_value};
 use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 use crate::suggestions::did_you_mean;
 
+/// The feature level from which a binding may have `default: null`.
+const NULL_DEFAULT_SINCE: FeatureLevel = FeatureLevel::new(16);
 const BINDINGS_MAX: usize = 1_000;
-/// Each lookup costs every request a round trip.
+/// Maximum number of lookups for one model. Each of them adds a call to a store to every request.
 const LOOKUPS_MAX: usize = 8;
 /// An input that got its default in this many consecutive rows is probably not in the store.
 const DEFAULT_ROWS_MIN: u64 = 100;
@@ -57,6 +61,7 @@ impl Inputs {
     /// Describes the first binding that this lookup cannot serve.
     pub fn conflict_with(&self, name: &str, lookup: &Lookup) -> Option<String> {
         let mut bound = self.0.iter().filter(|(_, binding)| binding.lookup == name).peekable();
+        // A lookup that no binding uses cannot conflict.
         bound.peek()?;
         if let Some(key) = lookup.key_fields().into_iter().find(|key| self.0.contains_key(key)) {
             return Some(format!("'{key}' is the key of lookup '{name}', so it cannot be looked up itself"));
@@ -75,10 +80,11 @@ impl Inputs {
         self.0.iter().find_map(|(input, binding)| {
             let default = binding.default.as_ref()?;
             let (data_type, shape) = schema.input_type(input)?;
-            // YAML reads `no` as false and `01234` as a number.
+            // YAML reads `no` as false and `01234` as a number, so an unquoted default may have lost its original text.
             if data_type == DataType::Bytes && (default.is_number() || default.is_boolean()) {
                 return Some(format!("input '{input}' is a string, so its default must be in quotes"));
             }
+            // Test the default by building one row of the input from it. A `null` has no text, and is a missing value.
             let mut column = InputBuilder::new(data_type, shape);
             let fits = match text_of(default) {
                 Some(text) => column.push(&text),
@@ -94,7 +100,7 @@ impl Inputs {
         })
     }
 
-    /// Describes the bindings that no version takes. They may be misspelt, or meant for a later version.
+    /// Describes the bindings for inputs that no version has. They may be misspelt, or meant for a later version.
     pub fn unused(&self, schema: &RequestSchema) -> Vec<String> {
         let inputs =
             || schema.fields.iter().filter(|field| field.is_input()).map(|field| field.name.as_str());
@@ -126,7 +132,8 @@ impl Monitored for Inputs {
         &[("bindingUnusable", unusable_bindings), ("featureAlwaysDefault", always_default)];
 }
 
-/// A misspelt field causes no error if its input has a default.
+/// Reports inputs that got their default in many consecutive rows. This reveals a misspelt field name, which causes no
+/// error if its input has a default.
 fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reports = cluster.live_reports().flat_map(|report| &report.lookups);
     let reports = Vec::from_iter(reports.filter(|report| !report.default_streaks.is_empty()));
@@ -147,9 +154,9 @@ fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let mut found = inputs.0.iter().filter_map(streak);
         let first = found.next()?;
         let others = found.count();
-        let others =
+        let suffix =
             if others > 0 { format!(" ({others} more inputs are like this)") } else { String::new() };
-        Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), first + &others))
+        Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), first + &suffix))
     };
     if reports.is_empty() {
         return Vec::new();
@@ -157,7 +164,8 @@ fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
     all_of::<Inputs>(cluster.state).filter_map(reading).collect()
 }
 
-/// `apply` refuses these bindings, but a version can be pushed, or a model created, after they were declared.
+/// Reports bindings whose lookup does not exist, or whose default does not fit the input. `starling apply` checks both,
+/// but cannot do so for a version or a model that is created later.
 fn unusable_bindings(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let state = cluster.state;
     let reading = |resource: &Arc<Resource>| {
@@ -166,8 +174,9 @@ fn unusable_bindings(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let exists = |name: &&str| all_of::<Lookup>(state).any(|lookup| lookup.key.name.as_str() == *name);
         let absent = inputs.lookups().into_iter().find(|name| !exists(name));
         let reason = absent.map(|name| format!("lookup '{name}' does not exist"));
-        let reason =
-            reason.or_else(|| inputs.invalid_default(&RequestSchema::from_state(state, model, None)))?;
+        let pinned_version = None;
+        let reason = reason
+            .or_else(|| inputs.invalid_default(&RequestSchema::from_state(state, model, pinned_version)))?;
         Some(Reading::fact(ObjectRef::resource(Inputs::NAME, model.name.as_str()), reason))
     };
     all_of::<Inputs>(state).filter_map(reading).collect()
@@ -199,7 +208,7 @@ impl Kind for Inputs {
 
     fn needs(&self) -> FeatureLevel {
         let has_null = self.0.values().any(|binding| binding.default == Some(Value::Null));
-        if has_null { FeatureLevel::new(16) } else { Self::SINCE }
+        if has_null { NULL_DEFAULT_SINCE } else { Self::SINCE }
     }
 
     fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {

@@ -1,4 +1,5 @@
-//! Reads hashes from Redis or Valkey. The commands of concurrent requests share the connection of their core.
+//! Reads hashes from Redis or Valkey. Each CPU core that serves requests has one connection, which all requests on that
+//! core share. "The user" is the Redis account with which the node logs in.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -23,11 +24,12 @@ use crate::resources::connection::Tls;
 pub(super) struct RedisClient {
     template: KeyTemplate,
     timestamp_field: Option<String>,
+    /// The state of each core's connection.
     links: Vec<watch::Receiver<Link>>,
     connector: Arc<Connector>,
-    /// An id whose key could be read. It distinguishes a key that is forbidden from a user who may read
-    /// nothing.
-    readable: OnceLock<EntityId>,
+    /// An id whose key could be read. If all keys of a request are forbidden, this one is tried too, to find out
+    /// whether only those keys are forbidden or the user may read nothing at all.
+    known_readable_id: OnceLock<EntityId>,
 }
 
 type Reply = Result<Value, ReadFailure>;
@@ -39,8 +41,8 @@ pub(super) enum Connection {
 }
 
 impl Connection {
-    /// Returns the reply to each command. The error of a server is a reply too. In a cluster, a node that fails or is
-    /// late costs only its own commands.
+    /// Returns the reply to each command. An error that Redis sends is returned as `Ok(Value::ServerError)`. If one
+    /// node of a cluster fails or is too slow, only the commands for that node fail.
     async fn send(self, commands: Vec<Cmd>, until: Deadline) -> Result<Vec<Reply>, ReadFailure> {
         let failure = |error: RedisError| ReadFailure::from(describe(&error));
         match self {
@@ -50,10 +52,13 @@ impl Connection {
                 for command in commands {
                     pipeline.add_command(command);
                 }
-                let replies = timeout_at(until, server.send_packed_commands(&pipeline, 0, count)).await?;
+                let replies_to_skip = 0;
+                let replies =
+                    timeout_at(until, server.send_packed_commands(&pipeline, replies_to_skip, count)).await?;
                 Ok(replies.map_err(failure)?.into_iter().map(Ok).collect())
             }
-            // A pipeline could have the keys of only one slot. Commands for one node still share their writes.
+            // In a cluster, all keys of a pipeline must be in one hash slot, so the commands are sent separately. The
+            // client still combines the commands for one node when it writes to the socket.
             Self::Cluster(cluster) => {
                 let mut replies = vec![Err(ReadFailure::Late); commands.len()];
                 let send = |(index, command): (usize, Cmd)| {
@@ -63,6 +68,7 @@ impl Connection {
                 let mut sent = FuturesUnordered::from_iter(commands.into_iter().enumerate().map(send));
                 let receive = async {
                     while let Some((index, reply)) = sent.next().await {
+                        // The cluster's client turns error replies into `Err`. Convert them back into replies.
                         replies[index] = reply.or_else(|error| {
                             let server_error =
                                 error.clone().into_server_errors().and_then(|all| all.first().cloned());
@@ -99,7 +105,7 @@ impl RedisClient {
             timestamp_field: spec.timestamp_field.clone(),
             links: runtimes.iter().map(start).collect(),
             connector,
-            readable: OnceLock::new(),
+            known_readable_id: OnceLock::new(),
         })
     }
 
@@ -110,7 +116,8 @@ impl RedisClient {
         })
     }
 
-    /// An id whose key the user may not read is missing, provided that the user may read another.
+    /// Returns one row for each id. An id whose key is forbidden counts as missing if some other key can be read.
+    /// Otherwise the permissions are probably wrong, and its row is an error.
     pub(super) async fn read(
         &self,
         core: Option<usize>,
@@ -121,14 +128,14 @@ impl RedisClient {
         let is_forbidden =
             |reply: &Reply| matches!(reply, Ok(Value::ServerError(error)) if error.code() == "NOPERM");
         let mut replies = self.replies(core, ids, fields, until).await?;
-        if let Some(readable) = self.readable.get()
+        if let Some(known_readable_id) = self.known_readable_id.get()
             && replies.iter().all(is_forbidden)
         {
-            replies = self.replies(core, &[ids, &[readable]].concat(), fields, until).await?;
+            replies = self.replies(core, &[ids, &[known_readable_id]].concat(), fields, until).await?;
         }
         let first_success = replies.iter().position(|reply| matches!(reply, Ok(Value::Array(_))));
         if let Some(id) = first_success.and_then(|at| ids.get(at)) {
-            self.readable.get_or_init(|| (*id).clone());
+            self.known_readable_id.get_or_init(|| (*id).clone());
         }
         let row = |reply: Reply| match first_success {
             Some(_) if is_forbidden(&reply) => {
@@ -136,6 +143,7 @@ impl RedisClient {
             }
             _ => Ok(self.row(reply?)?),
         };
+        // `take` drops the reply for `known_readable_id`, if that id was added above.
         Ok(replies.into_iter().take(ids.len()).map(row).collect())
     }
 
@@ -152,6 +160,7 @@ impl RedisClient {
         let mut commands = Vec::with_capacity(ids.len());
         for id in ids {
             let key = self.template.key(id);
+            // The three further arguments are the command's name, the key and the timestamp field.
             let mut command = Cmd::with_capacity(fields.len() + 3, "HMGET".len() + key.len() + name_bytes);
             command.arg("HMGET").arg(key.as_str());
             for field in fields.iter().chain(&self.timestamp_field) {
@@ -165,10 +174,13 @@ impl RedisClient {
     pub(super) async fn read_all(&self, id: &EntityId) -> Result<Vec<(String, StoredValue)>, String> {
         let mut command = redis::cmd("HGETALL");
         command.arg(self.template.key(id));
-        let replies = self.connection(None).await?.send(vec![command], Deadline::now() + WAIT_TIMEOUT).await;
+        let any_core = None;
+        let replies =
+            self.connection(any_core).await?.send(vec![command], Deadline::now() + WAIT_TIMEOUT).await;
         let reply = replies.and_then(|mut replies| replies.pop().unwrap_or(Ok(Value::Nil)));
         let pairs = match reply.map_err(|failure| failure.text(WAIT_TIMEOUT).to_string())? {
             Value::Map(pairs) => pairs,
+            // In version 2 of the protocol, names and values alternate in one list.
             Value::Array(items) => {
                 let mut items = items.into_iter();
                 std::iter::from_fn(|| items.next().zip(items.next())).collect()
@@ -187,7 +199,7 @@ impl RedisClient {
     async fn connection(&self, core: Option<usize>) -> Result<Connection, String> {
         let link = for_core(&self.links, core)?;
         if matches!(*link.borrow(), Link::Connecting) {
-            // The state is read below, also if the task has ended.
+            // The wait fails if the connecting task has ended. The match below handles that case too.
             let _ = link.clone().wait_for(|link| !matches!(link, Link::Connecting)).await;
         }
         match &*link.borrow() {
@@ -209,6 +221,7 @@ impl RedisClient {
             }
             other => return Err(unexpected(&other)),
         };
+        // If there is a timestamp field, it was requested last.
         let stamp = self.timestamp_field.as_ref().and_then(|_| bytes(values.pop()?));
         let updated = stamp.and_then(|text| timestamp(&text));
         Ok(row_of(values.into_iter().map(|value| Some(StoredValue { text: bytes(value)?, updated }))))
@@ -226,7 +239,7 @@ pub(super) fn describe(error: &redis::RedisError) -> String {
     if error.is_connection_dropped() { CLOSED.to_owned() } else { error.to_string() }
 }
 
-/// Has only the code of an error, because its text may contain the key.
+/// Describes an unexpected reply. For an error, it includes only the code, because the text may contain the key.
 pub(super) fn unexpected(reply: &Value) -> String {
     let Value::ServerError(error) = reply else { return "its response is not a hash".to_owned() };
     let advice = match error.code() {
@@ -241,7 +254,8 @@ pub(super) fn unexpected(reply: &Value) -> String {
     format!("it answered {}{advice}", error.code())
 }
 
-/// Reads Unix seconds or RFC 3339. Milliseconds are refused, because as seconds they would never become stale.
+/// Reads Unix seconds or RFC 3339. A number that looks like milliseconds is refused: read as seconds, it would lie far
+/// in the future, and the value would never count as stale.
 pub(super) fn timestamp(text: &[u8]) -> Option<SystemTime> {
     const SECONDS_MAX: f64 = 1e11;
     let text = str::from_utf8(text).ok()?.trim();

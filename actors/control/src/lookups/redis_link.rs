@@ -35,8 +35,9 @@ const RECONNECT_AFTER_MIN: Duration = Duration::from_millis(20);
 const RECONNECT_AFTER_MAX: Duration = Duration::from_millis(500);
 /// Certificate files are read again for a connection after this time, so they can be renewed.
 const TLS_FILES_KEPT_FOR: Duration = Duration::from_secs(10);
-/// A cluster counts as down after this many checks in a row, because each asks only one of its nodes.
+/// A cluster counts as down after this many failed checks in a row, because each asks only one of its nodes.
 const CLUSTER_FAILURES_MAX: u32 = 3;
+/// Prefix of the error text for a failed TLS handshake.
 const TLS_FAILED: &str = "TLS";
 pub(super) const CLOSED: &str = "the connection was closed";
 
@@ -57,13 +58,13 @@ struct Diagnosis {
 
 pub(super) struct Connector {
     url: Address,
-    /// If there are any, the store is a cluster.
+    /// The hosts and ports of further configured nodes. If there are any, the store is a Redis Cluster.
     other_nodes: Vec<(String, u16)>,
     sentinel: Option<SentinelSpec>,
     /// Set once a server has named another node for a key. From then on, each check asks whether it is a cluster.
     has_redirected: AtomicBool,
-    /// Set once a proxy has closed the connection in response to cluster detection.
-    cluster_unsupported: AtomicBool,
+    /// Set with Sentinel, or once `CLUSTER SLOTS` has closed the connection, as it does with some proxies.
+    skips_cluster_detection: AtomicBool,
     tls: Option<Tls>,
     tls_config: Mutex<Option<(Instant, Arc<ClientConfig>)>>,
 }
@@ -76,14 +77,16 @@ pub(super) async fn stay_connected(connector: Arc<Connector>, link: watch::Sende
         } else {
             Box::pin(follow_cluster(&connector, &link)).await
         };
-        if matches!(link.send_replace(Link::Down(reason)), Link::Up(_)) {
+        let was_up = matches!(link.send_replace(Link::Down(reason)), Link::Up(_));
+        if was_up {
             backoff.reset();
         }
         sleep(backoff.next_wait()).await;
     }
 }
 
-/// Uses the server in `url`, or the cluster that it belongs to. Returns the reason why that has ended.
+/// Connects to the server in `url`, or to the cluster that it belongs to, and publishes the connection in `link`. Runs
+/// until the connection fails, and returns the reason.
 async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> String {
     loop {
         let (mut connection, mut driver, address) =
@@ -96,7 +99,10 @@ async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> Str
             biased;
             is_cluster = connector.is_cluster(&mut connection) => is_cluster,
             () = &mut driver => {
-                if connector.cluster_unsupported.swap(true, Relaxed) {
+                // The driver ends when the connection closes. A proxy may have closed it because of the cluster
+                // detection, so connect once more without that.
+                let was_skipped = connector.skips_cluster_detection.swap(true, Relaxed);
+                if was_skipped {
                     return CLOSED.to_owned();
                 }
                 continue;
@@ -111,6 +117,7 @@ async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> Str
             if let Err(reason) = ended {
                 return reason;
             }
+            // The server has turned out to be part of a cluster after all.
             link.send_replace(Link::Connecting);
         }
         break;
@@ -118,8 +125,8 @@ async fn follow_server(connector: &Connector, link: &watch::Sender<Link>) -> Str
     Box::pin(follow_cluster(connector, link)).await
 }
 
-/// Returns only if the cluster cannot be reached at first. Later, its client finds the other nodes by itself, also if the
-/// one in `url` is gone.
+/// Connects to a cluster, and keeps `link` up to date. Returns only if the first connection fails. Once connected, the
+/// client finds the other nodes by itself, even if the one in `url` is gone.
 async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> String {
     let mut cluster = match connector.open_cluster().await {
         Ok(cluster) => cluster,
@@ -130,11 +137,13 @@ async fn follow_cluster(connector: &Connector, link: &watch::Sender<Link>) -> St
     loop {
         let any_node = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
         match cluster.route_command(redis::cmd("PING"), any_node).await {
+            // NOPERM only means that the user may not send `PING`, and proves that the node answers.
             Err(error) if error.code() != Some("NOPERM") => {
                 failures += 1;
-                // The password may have changed.
+                // Replace the client with a new one, because the password may have changed.
                 let is_open = connector.open_cluster().await.map(|fresh| cluster = fresh).is_ok();
-                // The client also opens if only the address in `url` fits its certificate.
+                // Opening succeeds even if the certificate is valid only for the address in `url`, and not for those
+                // that the cluster announces. Look for such an error if `PING` has never worked or keeps failing.
                 let diagnosis = if has_answered && failures < CLUSTER_FAILURES_MAX {
                     None
                 } else {
@@ -204,7 +213,7 @@ impl Connector {
             other_nodes: spec.other_nodes(),
             sentinel: spec.sentinel.clone(),
             has_redirected: AtomicBool::new(false),
-            cluster_unsupported: AtomicBool::new(spec.sentinel.is_some()),
+            skips_cluster_detection: AtomicBool::new(spec.sentinel.is_some()),
             tls,
             tls_config: Mutex::default(),
         }
@@ -246,10 +255,10 @@ impl Connector {
     }
 
     async fn try_announced_node(&self) -> Option<Diagnosis> {
-        let other = |reason| Some(Diagnosis { reason, is_certificate_error: false });
+        let other_problem = |reason| Some(Diagnosis { reason, is_certificate_error: false });
         let (mut connection, driver, address) = match self.open().await {
             Ok(opened) => opened,
-            Err(reason) => return other(reason),
+            Err(reason) => return other_problem(reason),
         };
         let command = redis::cmd("CLUSTER").arg("SLOTS").clone();
         let slots = tokio::select! {
@@ -257,7 +266,7 @@ impl Connector {
             () = driver => return None,
         };
         if let Value::ServerError(error) = &slots {
-            return other(format!(
+            return other_problem(format!(
                 "it answered {} to CLUSTER SLOTS; `addresses` is only for Redis Cluster, whose user needs that command",
                 error.code()
             ));
@@ -265,26 +274,27 @@ impl Connector {
         let (host, port) = announced_node(&slots).filter(|(host, _)| !host.is_empty())?;
         let reason = self.stream(&address.at((host.clone(), port))).await.err()?;
         let is_certificate_error = reason.starts_with(TLS_FAILED) && reason.contains("certificate");
-        let cure = if is_certificate_error {
+        let advice = if is_certificate_error {
             "; its certificate must name that address, or set cluster-announce-hostname and `cluster-preferred-endpoint-type hostname` in Redis"
         } else {
             ""
         };
         Some(Diagnosis {
-            reason: format!("the cluster announces a node at {host}:{port}: {reason}{cure}"),
+            reason: format!("the cluster announces a node at {host}:{port}: {reason}{advice}"),
             is_certificate_error,
         })
     }
 
-    /// A server that is no cluster answers with an error.
+    /// Detects a cluster with `CLUSTER SLOTS`, to which a standalone server answers with an error.
     async fn is_cluster(&self, connection: &mut MultiplexedConnection) -> bool {
         let is_suspected = self.has_redirected.load(Relaxed) && self.sentinel.is_none();
-        if self.cluster_unsupported.load(Relaxed) && !is_suspected {
+        if self.skips_cluster_detection.load(Relaxed) && !is_suspected {
             return false;
         }
         let slots =
             timeout(WAIT_TIMEOUT, connection.send_packed_command(redis::cmd("CLUSTER").arg("SLOTS"))).await;
-        self.cluster_unsupported.fetch_or(matches!(slots, Ok(Err(_))), Relaxed);
+        let has_connection_failed = matches!(slots, Ok(Err(_)));
+        self.skips_cluster_detection.fetch_or(has_connection_failed, Relaxed);
         matches!(slots, Ok(Ok(Value::Array(_))))
     }
 
@@ -318,19 +328,21 @@ impl Connector {
     }
 
     async fn tls_config(&self, address: &RedisAddress) -> Result<Arc<ClientConfig>, String> {
-        let mut kept = self.tls_config.lock().await;
-        if let Some((_, config)) = kept.as_ref().filter(|(read_at, _)| read_at.elapsed() < TLS_FILES_KEPT_FOR)
+        let mut cached = self.tls_config.lock().await;
+        if let Some((_, config)) =
+            cached.as_ref().filter(|(read_at, _)| read_at.elapsed() < TLS_FILES_KEPT_FOR)
         {
             return Ok(Arc::clone(config));
         }
         let tls = address.tls.clone().unwrap_or_default();
         let certificate = tls.certificate(&address.url);
         let read = tokio::task::spawn_blocking(move || {
-            client_config(true, tls.ca_file.as_deref(), certificate.as_ref())
+            let uses_tls = true;
+            client_config(uses_tls, tls.ca_file.as_deref(), certificate.as_ref())
         });
         let config =
             Arc::new(read.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?);
-        *kept = Some((Instant::now(), Arc::clone(&config)));
+        *cached = Some((Instant::now(), Arc::clone(&config)));
         Ok(config)
     }
 }

@@ -1,5 +1,5 @@
 //! The alert metrics (signals) of feature store lookups. Each node reports its last minute, and the leader sums the
-//! reports.
+//! reports. A `Reading` is the value of a signal for one lookup: an amount, or a fact with its reason.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
 const WINDOW: Duration = Duration::from_mins(1);
 /// Shortest time between two snapshots of the totals, which bounds their number.
-const MARK_EVERY: Duration = Duration::from_secs(1);
+const SNAPSHOT_EVERY: Duration = Duration::from_secs(1);
 /// A lookup is failing if at least one in this many round trips fails.
 const FAILING_ONE_IN: u64 = 100;
 
@@ -31,7 +31,9 @@ impl RecentTotals {
     /// Returns the increase of the totals within the window.
     pub(super) fn increase(&mut self, totals: LookupReport, now: Instant) -> LookupReport {
         let age = |(at, _): &(Instant, LookupReport)| now.saturating_duration_since(*at);
-        while self.0.get(1).is_some_and(|mark| age(mark) >= shortened(WINDOW)) {
+        // The baseline is the newest snapshot that is at least one window old, so older ones are dropped. `shortened`
+        // changes the window only in tests that speed up time.
+        while self.0.get(1).is_some_and(|snapshot| age(snapshot) >= shortened(WINDOW)) {
             self.0.pop_front();
         }
         let before = self.0.front().map(|(_, before)| before.clone()).unwrap_or_default();
@@ -44,7 +46,7 @@ impl RecentTotals {
             misses: totals.misses.saturating_sub(before.misses),
             ..LookupReport::default()
         };
-        if self.0.back().is_none_or(|mark| age(mark) >= MARK_EVERY) {
+        if self.0.back().is_none_or(|snapshot| age(snapshot) >= SNAPSHOT_EVERY) {
             self.0.push_back((now, totals));
         }
         increase
@@ -84,21 +86,21 @@ fn sum(reports: &Reports<'_>, count: impl Fn(&LookupReport) -> u64) -> u64 {
 }
 
 fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
-    for_each_lookup(cluster, |about, reports| {
+    for_each_lookup(cluster, |subject, reports| {
         if let Some((node, report)) = reports.iter().find(|(_, report)| !report.unreachable.is_empty()) {
             return Some(Reading::fact(
-                about,
+                subject,
                 format!("node {node} cannot reach the store: {}", report.unreachable),
             ));
         }
-        let failures = sum(reports, |one| one.failures);
-        let all = sum(reports, |one| one.round_trips);
+        let failures = sum(reports, |report| report.failures);
+        let round_trips = sum(reports, |report| report.round_trips);
         let (node, report) = reports.iter().find(|(_, report)| report.failures > 0)?;
         let reason = format!(
-            "{failures} of {all} round trips failed in the last minute; on node {node}: {}",
+            "{failures} of {round_trips} round trips failed in the last minute; on node {node}: {}",
             report.last_failure
         );
-        (failures.saturating_mul(FAILING_ONE_IN) >= all).then(|| Reading::fact(about, reason))
+        (failures.saturating_mul(FAILING_ONE_IN) >= round_trips).then(|| Reading::fact(subject, reason))
     })
 }
 
@@ -108,36 +110,40 @@ pub(crate) fn outages(cluster: &ClusterView<'_>) -> BTreeMap<String, String> {
 }
 
 fn miss_ratio(cluster: &ClusterView<'_>) -> Vec<Reading> {
-    for_each_lookup(cluster, |about, reports| {
+    for_each_lookup(cluster, |subject, reports| {
         let misses = sum(reports, |report| report.misses);
         let ids = sum(reports, |report| report.ids);
         Some(Reading {
             requests: ids,
-            ..Reading::amount(about, (ids > 0).then(|| misses as f64 / ids as f64))
+            ..Reading::amount(subject, (ids > 0).then(|| misses as f64 / ids as f64))
         })
     })
 }
 
 fn latency_p99(cluster: &ClusterView<'_>) -> Vec<Reading> {
-    for_each_lookup(cluster, |about, reports| {
+    for_each_lookup(cluster, |subject, reports| {
         let at_most = |bucket: usize| sum(reports, |report| report.latency.get(bucket).copied().unwrap_or(0));
         let requests = sum(reports, |report| report.round_trips);
-        Some(Reading { requests, ..Reading::amount(about, quantile(0.99, requests, at_most)) })
+        Some(Reading { requests, ..Reading::amount(subject, quantile(0.99, requests, at_most)) })
     })
 }
 
-/// Interpolates within a bucket, as Prometheus does. `at_most` returns the cumulative count of a bucket.
+/// Estimates a quantile of `count` latencies from their histogram, by interpolating within a bucket as Prometheus does.
+/// `at_most` returns the cumulative count for the index of a bucket.
 pub(super) fn quantile(share: f64, count: u64, at_most: impl Fn(usize) -> u64) -> Option<f64> {
     let rank = share * count as f64;
     let mut lower = 0.0;
-    let mut below = 0.0;
+    let mut count_to_lower = 0.0;
     for (bucket, upper) in BUCKETS.into_iter().enumerate() {
-        let within = at_most(bucket) as f64;
-        if within >= rank && within > below {
-            return Some(lower + (upper - lower) * (rank - below) / (within - below));
+        let count_to_upper = at_most(bucket) as f64;
+        if count_to_upper >= rank && count_to_upper > count_to_lower {
+            return Some(
+                lower + (upper - lower) * (rank - count_to_lower) / (count_to_upper - count_to_lower),
+            );
         }
         lower = upper;
-        below = within;
+        count_to_lower = count_to_upper;
     }
+    // The quantile is beyond the last bucket, whose upper bound is the best estimate.
     (count > 0).then_some(lower)
 }

@@ -1,4 +1,5 @@
 //! `kind: Lookup`: where a feature store is, and how an entity is found in it.
+//! An entity is what the features describe, such as a customer. Its id is made of one or more fields of the request.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::units::parse_bytes;
 
 pub(super) const LOOKUPS_SINCE: FeatureLevel = FeatureLevel::new(14);
 /// Older nodes know neither `requestData` nor `sentinel`.
-const MORE_FIELDS_SINCE: FeatureLevel = FeatureLevel::new(16);
+const REQUEST_DATA_AND_SENTINEL_SINCE: FeatureLevel = FeatureLevel::new(16);
 const ADDRESSES_SINCE: FeatureLevel = FeatureLevel::new(17);
 const REQUEST_DATA_MAX: usize = 100;
 pub(super) const DEADLINE_MAX: Duration = Duration::from_secs(5);
@@ -73,11 +74,13 @@ pub(super) struct SentinelSpec {
 }
 
 impl SentinelSpec {
+    /// The hosts and ports of the Sentinels other than the one in `url`.
     pub(super) fn others(&self) -> impl Iterator<Item = (String, u16)> {
         self.addresses.iter().filter_map(|address| host_and_port(address))
     }
 }
 
+/// Parses `HOST:PORT`, where an IPv6 host may be in brackets. Refuses URLs and addresses with credentials.
 fn host_and_port(address: &str) -> Option<(String, u16)> {
     let (host, port) =
         address.rsplit_once(':').filter(|(host, _)| !host.is_empty() && !host.contains(['/', '@']))?;
@@ -137,9 +140,10 @@ impl RedisSpec {
         let template = KeyTemplate::parse(&self.key).ok_or_else(|| {
             invalid("must name a request field in braces, such as \"customer:{customer_id}\"")
         })?;
-        let separates = |text: &String| !self.separator.is_empty() && text.contains(&self.separator);
-        // The first and the last literal surround the fields, and the others are between two of them.
-        if !template.literals[1..template.fields.len()].iter().all(separates) {
+        let has_separator = |text: &String| !self.separator.is_empty() && text.contains(&self.separator);
+        // The literals are the texts around the fields: for `a:{x}:{y}` they are `a:`, `:` and an empty one.
+        let between_fields = &template.literals[1..template.fields.len()];
+        if !between_fields.iter().all(has_separator) {
             return Err(invalid(
                 "must have the `separator` between its fields; otherwise two ids could share a key",
             ));
@@ -160,6 +164,7 @@ impl Lookup {
         self.feast.as_ref().map_or(&[], FeastSpec::request_data)
     }
 
+    /// Whether the store tells when a value was updated. Feast always does, and Redis needs `timestampField`.
     pub(super) fn has_timestamps(&self) -> bool {
         self.redis.as_ref().is_none_or(|redis| redis.timestamp_field.is_some())
     }
@@ -168,7 +173,7 @@ impl Lookup {
         self.deadline.map_or(DEFAULT_DEADLINE, |deadline| deadline.0)
     }
 
-    /// The lifetime of cached rows, and the most bytes for them.
+    /// The lifetime of cached rows, and the cache's size limit in bytes. `None` if there is no cache.
     pub(super) fn cache(&self) -> Option<(Duration, u64)> {
         let lifetime = self.cache.filter(|lifetime| !lifetime.0.is_zero())?.0;
         Some((lifetime, self.cache_size.as_deref().and_then(parse_bytes).unwrap_or(DEFAULT_CACHE_BYTES)))
@@ -181,13 +186,18 @@ impl Kind for Lookup {
     const SINCE: FeatureLevel = LOOKUPS_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
+        // Check the store's settings. `key_path` is the setting that names its key fields, for the error below.
         let key_path = match (&self.redis, &self.feast) {
-            (Some(redis), None) => redis.check().map(|()| "spec.redis.key")?,
+            (Some(redis), None) => {
+                redis.check()?;
+                "spec.redis.key"
+            }
             (None, Some(feast)) if feast.service.is_empty() => {
                 return Err(FieldError::new("spec.feast.service", "is empty"));
             }
             (None, Some(feast)) => {
-                feast.url.check("spec.feast.url", &["http", "https"]).map(|()| "spec.feast.entity")?
+                feast.url.check("spec.feast.url", &["http", "https"])?;
+                "spec.feast.entity"
             }
             _ => return Err(FieldError::new("spec", "must have either `redis` or `feast`")),
         };
@@ -229,7 +239,7 @@ impl Kind for Lookup {
         }
         let has_request_data = self.feast.as_ref().is_some_and(|feast| feast.request_data.is_some());
         let has_sentinel = self.redis.as_ref().is_some_and(|redis| redis.sentinel.is_some());
-        if has_request_data || has_sentinel { MORE_FIELDS_SINCE } else { Self::SINCE }
+        if has_request_data || has_sentinel { REQUEST_DATA_AND_SENTINEL_SINCE } else { Self::SINCE }
     }
 
     fn subject(name: &str, _: Option<Self>, state: &State) -> Subject {

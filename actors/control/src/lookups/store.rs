@@ -42,7 +42,7 @@ pub struct LookupStore {
     metrics: StoreMetrics,
     recent: Mutex<RecentTotals>,
     last_failure: Mutex<String>,
-    /// For each field, the number of rows that got its default since one had a value.
+    /// For each field, the number of consecutive rows for which the store had no value, so that a default was used.
     default_streaks: Mutex<BTreeMap<String, u64>>,
     /// Whether `default_streaks` has any entry, so that most requests need not lock it.
     has_streaks: AtomicBool,
@@ -93,8 +93,8 @@ pub enum LookupReadError {
 }
 
 impl LookupStore {
-    /// Connects in the background, once on each runtime. The last runtime serves the threads that are no cores.
-    /// Returns `None` only for a document that was not checked.
+    /// Connects in the background, once on each runtime. There is one runtime for each data-plane core, and a last one
+    /// for all other threads. Returns `None` only if `spec` is invalid, which validation rules out.
     pub(super) fn connect(spec: &Lookup, metrics: StoreMetrics, runtimes: &[Handle]) -> Option<Self> {
         let mut tasks = JoinSet::new();
         let tls = spec.tls.clone();
@@ -124,7 +124,7 @@ impl LookupStore {
             let fields = [&self.key_fields[..], &self.request_data].concat().join(", ");
             return Err(LookupReadError::InvalidId(format!("it needs one value for each of: {fields}")));
         }
-        if let Some(reason) = self.refusal(id) {
+        if let Some(reason) = self.invalid_id_reason(id) {
             return Err(LookupReadError::InvalidId(reason.to_owned()));
         }
         let read = async {
@@ -156,8 +156,9 @@ impl LookupStore {
     }
 
     /// The reason why an id is not sent to the store.
-    fn refusal(&self, id: &EntityId) -> Option<&'static str> {
+    fn invalid_id_reason(&self, id: &EntityId) -> Option<&'static str> {
         if id.len() != self.key_fields.len() + self.request_data.len() {
+            // The id was built for another revision of the lookup, with a different number of fields.
             return Some("the key of the lookup has just changed");
         }
         id[..self.key_fields.len()].iter().find_map(|part| match part.len() {
@@ -168,11 +169,12 @@ impl LookupStore {
         })
     }
 
+    /// Returns one row for each id. Only the ids that are valid and not cached are fetched from the store.
     async fn rows(&self, query: StoreQuery<'_>) -> Vec<StoredRow> {
         let started = Instant::now();
         let cache = self.cache.as_ref().map(|cache| (cache, RowCache::fields_digest(query.fields)));
-        let known = |id: &EntityId| {
-            if let Some(reason) = self.refusal(id) {
+        let without_fetching = |id: &EntityId| {
+            if let Some(reason) = self.invalid_id_reason(id) {
                 self.metrics.invalid.inc();
                 return Some(StoredRow::Missing(reason));
             }
@@ -181,7 +183,7 @@ impl LookupStore {
             self.metrics.cached.inc();
             Some(StoredRow::Found(values))
         };
-        let known: Vec<Option<StoredRow>> = query.ids.iter().map(known).collect();
+        let known: Vec<Option<StoredRow>> = query.ids.iter().map(without_fetching).collect();
         let to_fetch: Vec<&EntityId> =
             query.ids.iter().zip(&known).filter(|(_, row)| row.is_none()).map(|(id, _)| id).collect();
         let fetched =
@@ -198,25 +200,27 @@ impl LookupStore {
                 StoredRow::Failed(_) => self.metrics.failed.inc(),
             }
         }
+        // The fetched rows fill the gaps in `known`, in order.
         let mut fetched = fetched.into_iter();
         let incomplete = || StoredRow::Failed("its response is incomplete".into());
         known.into_iter().map(|row| row.or_else(|| fetched.next()).unwrap_or_else(incomplete)).collect()
     }
 
     async fn round_trip(&self, query: StoreQuery<'_>, ids: &[&EntityId], started: Instant) -> Vec<StoredRow> {
-        // The model gets at least half of the caller's time, or a slow store would make a version time out.
-        let half = query.deadline.map(|deadline| deadline.saturating_duration_since(started) / 2);
-        let longest = if query.is_of_stream { DEADLINE_MAX } else { self.deadline };
-        let wait = half.map_or(longest, |half| half.min(longest));
+        // The lookup may use at most half of the time until the caller's deadline. Otherwise a slow store would leave
+        // too little time for the model, and the timeout would count against the model version.
+        let half_of_remaining =
+            query.deadline.map(|deadline| deadline.saturating_duration_since(started) / 2);
+        let wait_max = if query.is_of_stream { DEADLINE_MAX } else { self.deadline };
+        let wait = half_of_remaining.map_or(wait_max, |half_of_remaining| half_of_remaining.min(wait_max));
         let until = tokio::time::Instant::now() + wait;
         let read = async {
             match &self.backend {
                 Backend::Redis(redis) => redis.read(query.core, ids, query.fields, until).await,
-                Backend::Feast(feast) => Ok(timeout_at(until, Box::pin(feast.read(query, ids)))
-                    .await??
-                    .into_iter()
-                    .map(Ok)
-                    .collect()),
+                Backend::Feast(feast) => {
+                    let rows = timeout_at(until, Box::pin(feast.read(query, ids))).await??;
+                    Ok(rows.into_iter().map(Ok).collect())
+                }
             }
         };
         let rows = read.await.unwrap_or_else(|failure| vec![Err(failure); ids.len()]);
@@ -225,7 +229,7 @@ impl LookupStore {
         let counter = first_failure.and_then(|failure| match failure {
             ReadFailure::Failed(_) => Some(&self.metrics.errors),
             // A timeout from a caller's short deadline does not count against the store.
-            ReadFailure::Late => (wait == longest).then_some(&self.metrics.timeouts),
+            ReadFailure::Late => (wait == wait_max).then_some(&self.metrics.timeouts),
         });
         if let Some((counter, failure)) = counter.zip(first_failure) {
             counter.inc();
@@ -249,6 +253,7 @@ impl FeatureStore for LookupStore {
         self.cache.as_ref().map_or(0, RowCache::clear)
     }
 
+    /// Extends the field's streak of defaults by `rows`, or ends it if any row of the request had a value.
     fn count_defaults(&self, field: &str, rows: u64, has_value: bool) {
         if has_value && !self.has_streaks.load(Relaxed) {
             return;

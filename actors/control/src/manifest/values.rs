@@ -1,4 +1,6 @@
 //! Types of single values in manifests: strings, keywords, numbers and percentages.
+//!
+//! Error texts start with a verb, as in "is 'x' and must be …", because the caller puts the field's path before them.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -98,7 +100,9 @@ fn keywords<T: Words>() -> Vec<&'static str> {
 #[schemars(with = "u64", extend("type" = ["integer", "string"]))]
 pub struct Count(pub u64);
 
-/// Declares a type of values: what it is read from, its form in the schema, and the function that reads it.
+/// Declares a newtype with its own parser. For example, `Size(u64), Value as ["string", "integer"], size` declares
+/// `Size`, which is first deserialized as a `Value` and then converted by the function `size`. The part after `as`
+/// lists the types that the JSON schema allows.
 macro_rules! value {
     ($(#[$doc:meta])* $name:ident($inner:ty), $from:ty as $form:tt, $read:expr) => {
         $(#[$doc])*
@@ -160,7 +164,7 @@ value! {
     Stands(bool), Value as "boolean", parse_fence_flag
 }
 
-/// Parses a text that is no value of its own, such as the name of a field.
+/// Parses a string that was not converted during deserialization, such as the key of a mapping.
 pub fn parse<T: FromStr<Err: Display>>(text: &str) -> Parsed<T> {
     text.parse::<T>().map_err(FieldError::custom)
 }
@@ -184,7 +188,7 @@ pub fn portion_or_all(portion: Option<Portion>) -> PartsPerMillion {
     portion.map_or(PartsPerMillion::ALL, |portion| portion.0)
 }
 
-/// Returns a number in plain digits: `1_000` becomes 1000.
+/// Returns a string as it is, and any other value as JSON text. The YAML number `1_000` thus becomes `1000`.
 fn digits(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
@@ -193,7 +197,7 @@ fn weight(value: &Value) -> Result<Percent, String> {
     digits(value).parse()
 }
 
-/// Refuses numbers between 0 and 1, even in quotes, because they could be meant as fractions.
+/// Parses a percentage. A bare number between 0 and 1 is refused, even in quotes, because 0.5 could mean 50% or 0.5%.
 fn portion(value: &Value) -> Result<PartsPerMillion, String> {
     let text = digits(value);
     let number = text.trim();
@@ -204,6 +208,7 @@ fn portion(value: &Value) -> Result<PartsPerMillion, String> {
     PartsPerMillion::new(percent.ppm()).map_err(|error| error.to_string())
 }
 
+/// Spells out what an ambiguous number may mean: `0.5` gives "50% or 0.5%".
 fn both_meanings(number: &str) -> String {
     let part = decimal(number).and_then(|Micro(micro)| Percent::from_ppm(u32::try_from(micro).ok()?));
     match part {
@@ -244,8 +249,9 @@ fn max_drop(value: &Value) -> Result<MaxDrop, String> {
 fn nano(value: &Value) -> Result<u64, String> {
     let number: Option<f64> = digits(value).parse().ok();
     let nano = number.map(|number| (number * 1e9).round());
-    let is_possible = |nano: &f64| (0.0..=9e15).contains(nano) && (*nano > 0.0 || number == Some(0.0));
-    let nano = nano.filter(is_possible).map(|nano| nano as u64);
+    // An `f64` holds integers exactly up to about 9e15. A number other than zero must not be rounded to zero.
+    let is_representable = |nano: &f64| (0.0..=9e15).contains(nano) && (*nano > 0.0 || number == Some(0.0));
+    let nano = nano.filter(is_representable).map(|nano| nano as u64);
     nano.ok_or_else(|| format!("is {} and must be a number such as 1e-6", describe_value(value)))
 }
 
@@ -263,6 +269,7 @@ fn parse_fence_flag(value: &Value) -> Result<bool, String> {
 
 fn window(text: &str) -> Result<Millis, String> {
     match text {
+        // The longest time that a rollout can wait, so the window covers the whole stage.
         "stage" => Ok(WAIT_MAX),
         time => duration::millis(time).map(Millis).map_err(|problem| format!("{problem}, or stage")),
     }

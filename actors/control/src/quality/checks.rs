@@ -1,4 +1,10 @@
 //! Checks a model's `quality` settings against its inference logging (`capture`), its inputs and its outputs.
+//!
+//! The settings name logged values by paths. The path `outputs.probabilities[2]` has a group, a name and an element, of
+//! which only the name is required. The groups are `inputs`, `outputs`, `parameters` and `kept` (pass-through fields).
+//!
+//! The join key matches predictions with their labels. The unit identifies what is predicted repeatedly, such as a
+//! customer. Segments are the fields by which a report is broken down.
 
 use starling_domain::{Model, State};
 use starling_engine::output_ref::OutputRef;
@@ -11,7 +17,7 @@ use crate::resources::FieldError;
 use crate::suggestions::did_you_mean;
 
 /// The columns that the inference log has for every model, and that can be a join key or a segment.
-const COLUMNS: [&str; 10] = [
+const BUILT_IN_COLUMNS: [&str; 10] = [
     "decision",
     "request_id",
     "key",
@@ -35,6 +41,7 @@ impl Quality {
         settings.flat_map(|(field, names)| names.iter().map(move |name| (field, name.as_str())))
     }
 
+    /// The outputs that the settings name, each with the field of the document that names it.
     pub(super) fn outputs(&self) -> impl Iterator<Item = (&'static str, &str)> {
         let outputs = [("score", &self.score), ("prediction", &self.prediction)];
         outputs.into_iter().filter_map(|(field, name)| Some((field, name.as_deref()?)))
@@ -85,6 +92,7 @@ impl Quality {
         if !self.custom_metrics.is_empty() && self.ranking(state, model.name.as_str()).is_some() {
             return Err(FieldError::new("quality.customMetrics", NOT_FOR_RANKERS));
         }
+        // `k` is the cutoff of ranking metrics, such as NDCG@k.
         match (self.k, self.ranking(state, model.name.as_str())) {
             (Some(_), None) => return Err(invalid("k", "is for a model with `rank`")),
             (Some(k), Some(ranking)) if k > ranking.top => {
@@ -95,7 +103,8 @@ impl Quality {
             }
             _ => {}
         }
-        let schema = RequestSchema::from_state(state, model, None);
+        let pinned_version = None;
+        let schema = RequestSchema::from_state(state, model, pinned_version);
         let signatures = || model.versions.values().map(|version| &version.signature);
         let inputs = signatures().flat_map(|signature| &signature.inputs).map(|input| input.name.as_str());
         let fields = unique(schema.fields.iter().map(|field| field.name.as_str()).chain(inputs));
@@ -107,23 +116,29 @@ impl Quality {
         if outputs.is_empty() { Ok(()) } else { self.check_among(&fields, &outputs, logs_key) }
     }
 
+    /// Checks each path against the model's request `fields` and `outputs`. `logs_key` is true if the routing key is
+    /// logged.
     fn check_among(&self, fields: &[&str], outputs: &[&str], logs_key: bool) -> Result<(), FieldError> {
         if let Some((field, path)) = self.outputs().find(|(_, path)| !is_among(outputs, path)) {
             let problem = format!("names '{path}', which is not an output of the model");
-            return Err(invalid(field, format!("{problem}; its outputs are {}", listed(outputs, path))));
+            return Err(invalid(
+                field,
+                format!("{problem}; its outputs are {}", list_with_suggestion(outputs, path)),
+            ));
         }
         for (field, path) in self.logged_fields() {
+            // Brackets select an element, unless they are part of the name of a field or an output.
+            let names_element =
+                path.ends_with(']') && !fields.iter().chain(outputs).any(|known| path.ends_with(known));
             let is_known = match split(path) {
                 // Any caller may add a parameter.
                 ("parameters", _) => true,
-                (_, name)
-                    if path.ends_with(']')
-                        && !fields.iter().chain(outputs).any(|one| path.ends_with(one)) =>
-                {
+                (_, name) if names_element => {
                     let problem =
                         format!("names an element of '{name}'; it must name a field with one value per row");
                     return Err(invalid(field, problem));
                 }
+                // A path without a group names a field, an output, or else a built-in column.
                 ("", _) if is_among(fields, path) || is_among(outputs, path) => true,
                 ("", "key") if !logs_key => {
                     return Err(invalid(
@@ -131,7 +146,7 @@ impl Quality {
                         "names the routing key, which is logged only with `capture.key`",
                     ));
                 }
-                ("", name) => COLUMNS.contains(&name),
+                ("", name) => BUILT_IN_COLUMNS.contains(&name),
                 ("outputs", _) => is_among(outputs, path),
                 _ => is_among(fields, path),
             };
@@ -139,7 +154,7 @@ impl Quality {
                 let name = field_name(path);
                 let problem = format!(
                     "names '{path}', which is not in the inference log; add `passThrough: [{name}]` to the model and send it with each request, or write parameters.{name} for a request parameter. Requests have {}",
-                    listed(fields, path)
+                    list_with_suggestion(fields, path)
                 );
                 return Err(invalid(field, problem));
             }
@@ -154,7 +169,9 @@ fn invalid(field: &str, problem: impl Into<String>) -> FieldError {
 
 /// Splits `outputs.probabilities[2]` into `outputs` and `probabilities`. The first part may be empty.
 fn split(path: &str) -> (&str, &str) {
-    let full_name = OutputRef::parse(path, |_| false).output;
+    // No names are known here, so brackets at the end always count as an element.
+    let is_known_output = |_: &str| false;
+    let full_name = OutputRef::parse(path, is_known_output).output;
     let grouped = full_name.split_once('.');
     grouped
         .filter(|(group, _)| ["inputs", "outputs", "kept", "parameters"].contains(group))
@@ -168,7 +185,7 @@ fn field_name(path: &str) -> &str {
 }
 
 fn is_among(known: &[&str], path: &str) -> bool {
-    // A class may have brackets of its own.
+    // The element may be a class whose name contains brackets, as in `scores[a[1]]`, so also cut at the first bracket.
     let before_element = path.split('[').next().unwrap_or(path);
     let wanted = [path, field_name(path), field_name(before_element)].map(str::to_owned);
     known.iter().any(|name| names::is_match(&wanted, name))
@@ -179,7 +196,7 @@ fn unique<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     names.filter(|name| seen.insert(*name)).collect()
 }
 
-fn listed(known: &[&str], path: &str) -> String {
+fn list_with_suggestion(known: &[&str], path: &str) -> String {
     let more = if known.len() > LISTED_MAX { " and more" } else { "" };
     let suggestion = did_you_mean(field_name(path), known.iter().copied());
     format!("{}{more}{suggestion}", known[..known.len().min(LISTED_MAX)].join(", "))

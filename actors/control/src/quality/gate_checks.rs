@@ -1,4 +1,5 @@
-//! Finds out before a rollout starts whether its quality gates can come to a verdict. Pure.
+//! Finds out before a rollout starts whether its quality gates will be able to pass or fail. Such a gate
+//! compares a metric of the new version (the candidate) with that of the stable one, on the same labelled requests.
 //! To replay a version is to run it on logged requests that another version has served.
 
 use starling_domain::rollouts::spec::{Gate, GateTest};
@@ -41,9 +42,10 @@ impl Quality {
             }
             if is_ranker {
                 let first = first_stage_with(gate, spec, &stages);
-                if first.is_none_or(|stage| {
-                    stage.weights.iter().filter(|(_, weight)| weight.get() > 0).count() < 2
-                }) {
+                let both_have_traffic = first.is_some_and(|stage| {
+                    stage.weights.iter().filter(|(_, weight)| weight.get() > 0).count() >= 2
+                });
+                if !both_have_traffic {
                     return Err(format!(
                         "{} compares rankers only while both share live traffic, because clicks follow what was shown; put the gate on a canary step below 100%",
                         metric.name()
@@ -51,6 +53,7 @@ impl Quality {
                 }
                 continue;
             }
+            // Both versions must have outputs that suit the metric, and those must be logged.
             if let Some(metric) = Metric::named(metric.name()) {
                 [stable, candidate].into_iter().try_for_each(|version| self.check_metric(metric, version))?;
             }
@@ -58,17 +61,20 @@ impl Quality {
                 [stable, candidate].into_iter().try_for_each(|version| check_logged(capture, version))?;
             }
             let first = first_stage_with(gate, spec, &stages);
+            // In a shadow stage, both versions run on the same requests, so the replay check below does not apply.
             let Some((stage, capture)) = first.filter(|stage| stage.shadow.is_none()).zip(capture.as_ref())
             else {
                 continue;
             };
-            // A version is replayed on the traffic of the other.
+            // Each version is replayed on the requests that the other has served. A version that cannot be replayed
+            // must itself serve enough of the traffic for a comparison. Weights are in millionths.
             for (version, other) in [(candidate, stable), (stable, candidate)] {
-                let weight = stage.weights.iter().find(|(ordinal, _)| *ordinal == other.ordinal);
-                let served = 1.0 - weight.map_or(0.0, |(_, weight)| f64::from(weight.get()) / 1e6);
+                let other_weight = stage.weights.iter().find(|(ordinal, _)| *ordinal == other.ordinal);
+                let served_share =
+                    1.0 - other_weight.map_or(0.0, |(_, weight)| f64::from(weight.get()) / 1e6);
                 let reason = not_replayed_reason(&version.signature, &capture.hash, &capture.drop);
                 if let Some(reason) = reason
-                    && served < COMPARED_SHARE_MIN
+                    && served_share < COMPARED_SHARE_MIN
                 {
                     return Err(format!(
                         "version {} cannot be replayed on the requests of {}: {reason}, with `blueGreen.validate`",
@@ -84,11 +90,11 @@ impl Quality {
         let outputs = &version.signature.outputs;
         let name = metric.name();
         let label = &version.label;
-        let meaning = OutputSemantics::new(self, outputs, version.classes.as_deref().unwrap_or_default());
+        let semantics = OutputSemantics::new(self, outputs, version.classes.as_deref().unwrap_or_default());
         let (task, kind) = match self.task {
             Some(QualityTask::Regression) => (Task::Regression, "predicts numbers"),
-            // Otherwise only the labels show the task.
-            None if !meaning.is_classifier || self.score.is_some() => return Ok(()),
+            // Neither the settings nor the outputs tell the task. Only the labels will, so nothing can be checked yet.
+            None if !semantics.is_classifier || self.score.is_some() => return Ok(()),
             _ => (Task::Binary, "is a classifier"),
         };
         if !task.metrics().contains(&metric) {
@@ -98,7 +104,7 @@ impl Quality {
         }
         let needs_score =
             matches!(metric, Metric::Auc | Metric::AveragePrecision | Metric::LogLoss | Metric::Brier);
-        if needs_score && meaning.scores.is_empty() && !outputs.is_empty() {
+        if needs_score && semantics.scores.is_empty() && !outputs.is_empty() {
             return Err(format!(
                 "version {label} has no score, so it has no {name}; choose another metric, or set `quality.score`"
             ));
@@ -119,6 +125,8 @@ pub enum NeverReplayed {
     WithoutTraffic(VersionLabel),
 }
 
+/// Checks that the quality gates can decide without replaying a version whose calls have side effects.
+///
 /// `with_effects` lists which of the stable and candidate versions have side effects, and so must not be replayed.
 pub fn check_side_effects(spec: &RolloutSpec, with_effects: &[&Version]) -> Result<(), NeverReplayed> {
     let stages = spec.stages();
@@ -137,13 +145,14 @@ pub fn check_side_effects(spec: &RolloutSpec, with_effects: &[&Version]) -> Resu
                     .iter()
                     .any(|(ordinal, weight)| *ordinal == version.ordinal && weight.get() > 0)
         };
-        if !first_stage_with(gate, spec, &stages).is_none_or(has_traffic) {
+        if first_stage_with(gate, spec, &stages).is_some_and(|stage| !has_traffic(stage)) {
             return Err(NeverReplayed::WithoutTraffic(version.label.clone()));
         }
     }
     Ok(())
 }
 
+/// The first stage to which the gate applies. The gates in `spec.gates` apply to all stages.
 fn first_stage_with<'a>(gate: &Gate, spec: &RolloutSpec, stages: &'a [Stage]) -> Option<&'a Stage> {
     stages.iter().find(|stage| spec.gates.contains(gate) || stage.gates.contains(gate))
 }

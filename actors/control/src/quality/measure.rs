@@ -27,7 +27,7 @@ use crate::resources::{FieldError, all_of};
 const PERIODS_MAX: usize = 1_000;
 /// Length of the time range if the request specifies none.
 const LAST_DEFAULT: Duration = Duration::from_hours(30 * 24);
-/// Each measurement has a process of its own, so further requests wait.
+/// Limits the measurements that run at once, because each starts a worker process. Further requests wait.
 static MEASURING: Semaphore = Semaphore::const_new(2);
 
 #[derive(Debug, thiserror::Error)]
@@ -46,10 +46,12 @@ pub enum QualityError {
     Record(InferenceLogError),
 }
 
-/// A request whose versions are given by their labels, with what this node may read and run for it.
+/// Everything that is needed for one measurement.
 pub struct Measurement {
+    /// Its versions must be named by their version labels, such as `v2`.
     pub request: QualityRequest,
     pub confidence: Confidence,
+    /// The folders and buckets from which this node may read a label table.
     pub locations: Vec<String>,
     pub databases: BTreeMap<String, PathBuf>,
     /// Set if the request has two versions.
@@ -58,6 +60,7 @@ pub struct Measurement {
     pub ranking: Option<Ranking>,
 }
 
+/// A registered version of the model, with what is needed to interpret its logged outputs.
 pub struct KnownVersion {
     pub label: String,
     pub outputs: Vec<TensorSpec>,
@@ -65,6 +68,7 @@ pub struct KnownVersion {
 }
 
 impl KnownVersion {
+    /// For each output whose class names are known, the classes that its columns stand for.
     fn score_classes(&self) -> Vec<ScoreClasses> {
         let named = self.classes.iter().filter(|it| !it.classes.is_empty() || it.picked_class().is_some());
         let for_query = |it: &OutputClasses| ScoreClasses {
@@ -78,8 +82,8 @@ impl KnownVersion {
     }
 }
 
-/// Adds the versions to the query. A score that is named by its class becomes an output and a class, because
-/// versions may have that in different columns.
+/// Adds the score output and the classes of each version to the query. A score such as `probabilities[fraud]` is split
+/// into its output and its class, because each version may have that class in a different column.
 fn add_versions(query: &mut QualityQuery, quality: &Quality, versions: &[KnownVersion]) {
     let meanings =
         versions.iter().map(|version| OutputSemantics::new(quality, &version.outputs, &version.classes));
@@ -96,10 +100,13 @@ fn add_versions(query: &mut QualityQuery, quality: &Quality, versions: &[KnownVe
     }
 }
 
-/// The element by which a `rank` without `by` orders the items of the newest version that needs one.
-fn default_element(versions: &[KnownVersion]) -> Option<String> {
+/// The score by which items are ranked if `rank.by` is not set, such as `probabilities[2]`. It is taken from the newest
+/// version whose score is one column of an output.
+fn default_ranking_score(versions: &[KnownVersion]) -> Option<String> {
     versions.iter().rev().find_map(|version| {
-        let score = choose_score(&version.outputs, &version.classes, None, Purpose::Ranking).ok()?;
+        let configured_score = None;
+        let score =
+            choose_score(&version.outputs, &version.classes, configured_score, Purpose::Ranking).ok()?;
         let output = &version.outputs[score.output].name;
         let column = score.column?;
         Some(
@@ -117,8 +124,8 @@ impl Quality {
         Ok(quality)
     }
 
-    /// The settings for a report on a logged model that has no `quality`. Gates and alerts get no default, because they act on
-    /// its positive class.
+    /// The settings for a report on a logged model that has no `quality`. Gates and alerts get no default,
+    /// because they would then act on a guess about which class is the positive one.
     pub fn default_for_report(state: &State, model: &str) -> Option<Self> {
         let is_declared = all_of::<Self>(state).any(|quality| quality.key.name.as_str() == model);
         Some(Self::default()).filter(|default| !is_declared && default.check_logging(state, model).is_ok())
@@ -129,8 +136,15 @@ impl Quality {
         log: &InferenceLog,
         measurement: Measurement,
     ) -> Result<QualityResponse, QualityError> {
-        let Measurement { request, confidence, locations, databases, comparison, versions: known, ranking } =
-            measurement;
+        let Measurement {
+            request,
+            confidence,
+            locations,
+            databases,
+            comparison,
+            versions: known_versions,
+            ranking,
+        } = measurement;
         let every = PeriodLength::from_wire(request.every_ms, request.calendar)?;
         let QualityRequest {
             model,
@@ -144,8 +158,10 @@ impl Quality {
         } = request;
         let last = if last_ms == 0 { LAST_DEFAULT } else { Duration::from_millis(last_ms) };
         let mut query = self.query(Timestamp::now(), last);
+        // In the request, 0 means that a time is not set. An earlier end moves the whole range back.
         if until_unix_us > 0 && until_unix_us < query.until_us {
-            query.from_us = (query.from_us - (query.until_us - until_unix_us)).max(0);
+            let shift_us = query.until_us - until_unix_us;
+            query.from_us = (query.from_us - shift_us).max(0);
             query.until_us = until_unix_us;
         }
         if from_unix_us > 0 {
@@ -157,12 +173,13 @@ impl Quality {
             every.map(|every| every.divide(range, &zone, PERIODS_MAX)).transpose()?.unwrap_or_default();
         query.has_segments_by_period = with_segment_periods;
         if let Some(Ranking { top, by, .. }) = ranking {
-            query.score = by.or(query.score).or_else(|| default_element(&known));
+            query.score = by.or(query.score).or_else(|| default_ranking_score(&known_versions));
             query.ranking = Some(RankingQuery { k: self.k.map_or(top, |k| k.min(top)) as usize });
         }
-        add_versions(&mut query, self, &known);
+        add_versions(&mut query, self, &known_versions);
         match &versions[..] {
             [] | [_] => query.versions = versions,
+            // Two versions are compared, and `comparison` already names them.
             [baseline, candidate] if baseline != candidate && every.is_none() => {}
             _ => return Err(QualityError::Comparison),
         }

@@ -2,8 +2,8 @@
 //! the name of its model, and is written as the model's `quality`.
 //!
 //! ```text
-//! inference log ─┬─► record worker ─► report ─┬─► `starling quality`, web UI
-//! labels ────────┘                            └─► monitor, on the leader ─► alerts, `starling status`
+//! inference log ─┬─► worker process ─► report ─┬─► `starling quality`, web UI
+//! labels ────────┘                             └─► monitor, on the leader ─► alerts, `starling status`
 //! ```
 
 mod checks;
@@ -179,7 +179,8 @@ impl LabelSource {
         if let Some(twice) = repeated(by) {
             return Err(invalid("labels.by", format!("has '{twice}' twice")));
         }
-        if self.logged_key().1.len() != by.len() {
+        let (_, logged_fields) = self.logged_key();
+        if logged_fields.len() != by.len() {
             return Err(invalid("labels.loggedAs", "must name one field for each column in `by`"));
         }
         for (field, is_set) in
@@ -199,14 +200,15 @@ impl LabelSource {
         csv.map_err(|(key, problem)| invalid(&format!("labels.csv.{key}"), problem))
     }
 
-    fn to_read(&self) -> LabelTable {
+    fn to_label_table(&self) -> LabelTable {
+        let (_, logged_fields) = self.logged_key();
         let csv = self.csv.iter().flat_map(Csv::pairs);
         LabelTable {
             from: self.from.all(),
             query: self.query.clone(),
             column: self.column.clone(),
             by: self.by.all(),
-            logged_as: self.logged_key().1.to_vec(),
+            logged_as: logged_fields.to_vec(),
             time: self.time.clone(),
             time_zone: self.time_zone.clone(),
             pick: self.pick.map(|pick| if pick == LabelPick::First { Pick::First } else { Pick::Newest }),
@@ -220,7 +222,7 @@ fn repeated(names: &[String]) -> Option<&String> {
     names.iter().enumerate().find(|(index, name)| names[..*index].contains(name)).map(|(_, name)| name)
 }
 
-/// An untagged enum would not say which field of a table is wrong.
+/// Written by hand, because the errors of `#[serde(untagged)]` would not say which field of a table is wrong.
 impl<'de> Deserialize<'de> for Labels {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(LabelsVisitor)
@@ -258,7 +260,8 @@ impl Quality {
         document_of(state, model)
     }
 
-    /// Set if the model's rankings are measured. With a `task`, its returned rows are measured one by one.
+    /// Returns the model's `rank` settings if its quality is measured with ranking metrics. Setting `task` turns that
+    /// off: each returned item is then measured as a separate classification or regression.
     pub fn ranking(&self, state: &State, model: &str) -> Option<Ranking> {
         if self.task.is_none() { Ranking::from_model(state, model) } else { None }
     }
@@ -276,14 +279,15 @@ impl Quality {
         self.table()?.from.all().into_iter().find(|address| !is_covered(address))
     }
 
-    /// The query for a time range of length `last`, which ends with the newest predictions that count.
+    /// The query for a time range of length `last`, which ends `after` before now. The labels of newer predictions may
+    /// not be complete yet.
     pub fn query(&self, now: Timestamp, last: Duration) -> QualityQuery {
         let micros = |duration: Duration| i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
         let after = self.after.map(|after| after.0);
         let now_us = now.as_microsecond();
         let until_us = now_us.saturating_sub(after.map_or(0, micros)).max(0);
         QualityQuery {
-            labels: self.table().map(LabelSource::to_read),
+            labels: self.table().map(LabelSource::to_label_table),
             from_us: until_us.saturating_sub(micros(last)).max(0),
             until_us,
             now_us,
@@ -354,7 +358,7 @@ impl Kind for Quality {
                 "needs `after`; without it, a label that has not arrived yet would count as missing";
             return Err(invalid("missing", problem));
         }
-        if self.k == Some(0) || self.k.is_some() && self.task.is_some() {
+        if self.k == Some(0) || (self.k.is_some() && self.task.is_some()) {
             return Err(invalid("k", "must be 1 or more, and is for rankings, which have no `task`"));
         }
         let classification_fields = [
@@ -363,10 +367,8 @@ impl Kind for Quality {
             ("threshold", self.threshold.is_some()),
             ("classes", !self.classes.is_empty()),
         ];
-        match classification_fields
-            .iter()
-            .find(|(_, is_set)| *is_set && self.task == Some(QualityTask::Regression))
-        {
+        let is_regression = self.task == Some(QualityTask::Regression);
+        match classification_fields.iter().find(|(_, is_set)| is_regression && *is_set) {
             Some((field, _)) => Err(invalid(field, "does not apply to `task: regression`")),
             None => Ok(()),
         }
@@ -379,7 +381,7 @@ impl Kind for Quality {
         if self.k.is_some() {
             return Ranking::SINCE;
         }
-        let has_settings = |table: &LabelSource| {
+        let uses_join_settings = |table: &LabelSource| {
             let has_lists = [&table.by].into_iter().chain(&table.logged_as).any(OneOrMany::is_list);
             has_lists
                 || table.time_zone.is_some()
@@ -387,7 +389,8 @@ impl Kind for Quality {
                 || table.csv.is_some()
                 || table.text.is_some()
         };
-        if self.unit.is_some() || !self.categorical.is_empty() || self.table().is_some_and(has_settings) {
+        if self.unit.is_some() || !self.categorical.is_empty() || self.table().is_some_and(uses_join_settings)
+        {
             JOIN_SETTINGS_SINCE
         } else {
             Self::SINCE

@@ -1,5 +1,8 @@
 //! The leader measures the quality of every model that has `quality`, and puts the results into its report. Alerts
 //! and `starling status` read them from there.
+//!
+//! A window is the length of the recent time range that is measured. A signal is a metric that alerts can watch, and a
+//! `Reading` is its value for one model or version. A segment is the subset of rows with one value of a field.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +28,7 @@ use crate::signals::{ClusterView, Monitored, ObjectRef, Per, Probe, QUALITY_WIND
 const INTERVALS_BETWEEN: u32 = 60;
 /// How often the monitor looks for measurements that are due.
 const POLL_EVERY: Duration = Duration::from_secs(1);
-/// A failure becomes part of the status of alerts, whose size is limited.
+/// Error messages are cut to this length, because they are stored in the status of alerts, whose size is limited.
 const FAILURE_CHARACTERS_MAX: usize = 500;
 
 /// Measures a model over a window, with the confidence intervals for alerts. The error is a message for users.
@@ -35,7 +38,7 @@ pub type MeasureQuality =
 /// The id of a model, and a window.
 type Key = (u64, Duration);
 
-/// A measurement that the documents of the cluster ask for.
+/// A measurement that the cluster's `Quality` and `Alert` documents ask for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct MeasurementSpec {
     model: String,
@@ -54,7 +57,7 @@ struct Measurement {
 /// Runs on every node, and measures only while the node leads.
 pub struct QualityMonitor {
     consensus: Consensus,
-    /// The interval of the journal of the inference log.
+    /// The time between two flushes of the inference log to its tables.
     interval: Duration,
     measure: MeasureQuality,
     measurements: Mutex<BTreeMap<Key, Measurement>>,
@@ -83,7 +86,7 @@ impl QualityMonitor {
                 planned_for = None;
                 plan = BTreeMap::new();
             } else if !planned_for.as_ref().is_some_and(|known| has_same_documents(known, &state)) {
-                plan = wanted(&state);
+                plan = plan_measurements(&state);
                 planned_for = Some(state);
             }
             let Some((key, wanted)) = self.next_due(&plan) else {
@@ -119,32 +122,36 @@ fn has_same_documents(one: &State, other: &State) -> bool {
 
 /// Each model is measured over the windows of its alerts. Without alerts it is measured over the default window,
 /// so that `starling status` reports an unreadable label table.
-fn wanted(state: &State) -> BTreeMap<Key, MeasurementSpec> {
+fn plan_measurements(state: &State) -> BTreeMap<Key, MeasurementSpec> {
     let mut plan = BTreeMap::new();
     if all_of::<Quality>(state).next().is_none() {
         return plan;
     }
-    let watching = |alert: &Arc<Resource>| {
+    let quality_alert = |alert: &Arc<Resource>| {
         let condition = spec_of::<Alert>(alert)?.when.read().ok()?;
         Some((condition.quality_window()?, condition, alert.revision))
     };
     let alerts: Vec<(Duration, AlertCondition, LogIndex)> =
-        all_of::<Alert>(state).filter_map(watching).collect();
+        all_of::<Alert>(state).filter_map(quality_alert).collect();
     let captures: BTreeMap<&str, LogIndex> =
         all_of::<Capture>(state).map(|capture| (capture.key.name.as_str(), capture.revision)).collect();
     for quality in all_of::<Quality>(state) {
         let name = quality.key.name.as_str();
         let Some(model) = state.models.get(name) else { continue };
+        // A change to the model's logging settings, its `Capture`, also makes a result outdated.
         let revision = quality.revision.max(captures.get(name).copied().unwrap_or_default());
-        let basic = MeasurementSpec { model: name.to_owned(), segment_signals: BTreeSet::new(), revision };
+        let base_spec =
+            MeasurementSpec { model: name.to_owned(), segment_signals: BTreeSet::new(), revision };
         let mut covering = alerts.iter().filter(|(_, condition, _)| condition.covers_model(name)).peekable();
         if covering.peek().is_none() {
-            plan.insert((model.id, QUALITY_WINDOW), basic.clone());
+            plan.insert((model.id, QUALITY_WINDOW), base_spec.clone());
         }
         for (window, condition, revision) in covering {
-            let wanted = plan.entry((model.id, *window)).or_insert_with(|| basic.clone());
+            let wanted = plan.entry((model.id, *window)).or_insert_with(|| base_spec.clone());
             wanted.revision = wanted.revision.max(*revision);
-            wanted.segment_signals.extend((condition.per == Per::Segment).then_some(condition.signal));
+            if condition.per == Per::Segment {
+                wanted.segment_signals.insert(condition.signal);
+            }
         }
     }
     plan
@@ -214,7 +221,8 @@ fn non_finite(cluster: &ClusterView<'_>) -> Vec<Reading> {
             let recent = measured.and_then(|result| {
                 result.recent.iter().find(|recent| recent.version == version.label.as_str())
             });
-            // A version without predictions has no bad ones, so that its alert resolves after a rollback.
+            // A version without predictions gets the ratio 0, so that its alert resolves after a rollback. If the
+            // measurement is incomplete, its predictions may only be missing, so the ratio is unknown.
             let (rows, non_finite) = recent.map_or((0, 0), |recent| (recent.rows, recent.non_finite));
             let value = (rows > 0 || !is_incomplete).then(|| non_finite as f64 / rows.max(1) as f64);
             let about = ObjectRef::version(model.name.as_str(), version.label.as_str());

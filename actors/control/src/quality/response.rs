@@ -1,5 +1,8 @@
 //! Converts the quality report of the inference log's worker process to the admin API's response, and adds confidence
 //! intervals.
+//!
+//! A group holds the metrics of one version. It may be limited to a period of time, to a segment (the rows with one
+//! value of a field), or to both.
 
 use std::cmp::Ordering;
 
@@ -14,7 +17,7 @@ use starling_statistics::quality::{
     UnusableCause,
 };
 
-/// Stands for the value of a segment in rows that have none.
+/// Shown as the segment's value for the rows in which the segment's field is missing.
 const NO_VALUE: &str = "(none)";
 
 /// The purpose of the confidence intervals.
@@ -37,16 +40,21 @@ pub fn from_report(
         Confidence::Report => Alpha::FIVE_PERCENT,
         Confidence::Alerts => Alpha::ONE_IN_A_THOUSAND.share(1.0 / report.groups.len().max(1) as f64),
     };
-    let groups = |has_period: bool, has_segment: bool| {
-        let is_wanted =
-            |group: &&Group| group.period.is_some() == has_period && group.segment.is_some() == has_segment;
-        report.groups.iter().filter(is_wanted).map(|one| group(report, one, range, alpha)).collect::<Vec<_>>()
-    };
-    let [periods, segment_periods] = [false, true].map(|has_segment| {
-        let mut periods = groups(true, has_segment);
-        periods.sort_by_key(|period| period.from_unix_us);
-        periods
-    });
+    let mut versions = Vec::new();
+    let mut segments = Vec::new();
+    let mut periods = Vec::new();
+    let mut segment_periods = Vec::new();
+    for reported in &report.groups {
+        let converted = group(report, reported, range, alpha);
+        match (&reported.period, &reported.segment) {
+            (None, None) => versions.push(converted),
+            (None, Some(_)) => segments.push(converted),
+            (Some(_), None) => periods.push(converted),
+            (Some(_), Some(_)) => segment_periods.push(converted),
+        }
+    }
+    periods.sort_by_key(|period| period.from_unix_us);
+    segment_periods.sort_by_key(|period| period.from_unix_us);
     let recent = report.recent.iter().map(|(version, recent)| RecentPredictions {
         version: version.clone(),
         rows: recent.rows,
@@ -64,10 +72,10 @@ pub fn from_report(
         positive: report.positive.clone().unwrap_or_default(),
         from_unix_us: range.from_us,
         until_unix_us: range.until_us,
-        versions: groups(false, false),
+        versions,
         periods,
         segment_periods,
-        segments: groups(false, true),
+        segments,
         comparison: report.comparison.as_ref().map(|one| comparison(report, one, alpha)),
         notes: report.notes.clone(),
         labels: report.labels.map(|counts| LabelCounts {
@@ -185,12 +193,14 @@ fn metric(name: &str, measured: &EstimateResult, alpha: Alpha) -> QualityMetric 
 
 fn comparison(report: &QualityReport, comparison: &PairedComparison, alpha: Alpha) -> QualityComparison {
     let PairedComparison { baseline, candidate, .. } = comparison;
-    let differences = |[baseline_metrics, candidate_metrics, differences]: [&MetricValues; 3]| {
-        let difference = |(name, measured): (&Metric, &EstimateResult)| {
+    let compare_all = |[baseline_metrics, candidate_metrics, differences]: [&MetricValues; 3]| {
+        let compare_metric = |(name, measured): (&Metric, &EstimateResult)| {
             let metric_in = |metrics: &MetricValues| {
                 metrics.get(name).map(|measured| metric(report.name_of(*name), measured, alpha))
             };
             let difference = metric(report.name_of(*name), measured, alpha);
+            // The difference is the candidate's value minus the baseline's. `better` stays empty if the difference is
+            // not significant, or if the metric has no better direction.
             let better = match (sign(&difference), name.is_better_if_larger()) {
                 (Ordering::Equal, _) | (_, None) => "",
                 (Ordering::Greater, Some(true)) | (Ordering::Less, Some(false)) => candidate.version.as_str(),
@@ -204,11 +214,11 @@ fn comparison(report: &QualityReport, comparison: &PairedComparison, alpha: Alph
                 better: better.to_owned(),
             }
         };
-        differences.iter().map(difference).collect::<Vec<_>>()
+        differences.iter().map(compare_metric).collect::<Vec<_>>()
     };
     let with_failures = comparison.with_failures.as_ref();
     let with_failures =
-        with_failures.map(|all| differences([&all.baseline, &all.candidate, &all.differences]));
+        with_failures.map(|all| compare_all([&all.baseline, &all.candidate, &all.differences]));
     let origins = [
         ("served", baseline.served_rows + candidate.served_rows),
         ("shadow", baseline.shadow_rows + candidate.shadow_rows),
@@ -222,7 +232,7 @@ fn comparison(report: &QualityReport, comparison: &PairedComparison, alpha: Alph
         rows: comparison.measured_rows,
         logged: comparison.rows,
         labeled: comparison.labelled_rows,
-        metrics: differences([&baseline.metrics, &candidate.metrics, &comparison.differences]),
+        metrics: compare_all([&baseline.metrics, &candidate.metrics, &comparison.differences]),
         counts: Some(ComparisonCounts {
             with_label: comparison.rows_with_label,
             candidate_failures: comparison.candidate_failures,

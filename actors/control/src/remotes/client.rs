@@ -1,5 +1,8 @@
 //! The HTTP and gRPC client of one external model service (`kind: Remote`). It forwards predictions to the service and
 //! checks its health.
+//!
+//! Depending on the service's format, a call sends tensors, forwards the caller's body unchanged, or builds JSON rows
+//! from tensors. The sample is the example request that is sent when a version is pushed, to learn the service's API.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,18 +34,19 @@ use crate::http::{
 };
 use crate::resources::connection::{Address, read_secret};
 
-/// Servers close idle connections, and a call that meets a closing one cannot be repeated.
+/// Idle connections are dropped after this time, before the server is likely to close them. A call on a connection that
+/// is just being closed would fail, and calls are never retried.
 const IDLE_MAX: Duration = Duration::from_secs(1);
-/// Shortest time between two replies of a failing service in the node's log.
+/// The error replies of a failing service are written to the node's log at most this often.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of calls at a time for the rows of one request, which leaves capacity to other requests.
 const ROWS_AT_ONCE_MAX: usize = 8;
 /// A failed call waits at most this long for the health check that shows whether the service is at fault.
-const VERDICT_WAIT_MAX: Duration = Duration::from_secs(2);
-const ONLY_BODIES: &str = "its format `json` passes on only plain JSON requests, and no tensors, streams, jobs, explanations, lookups or pass-through fields; those need a format such as `row` or `rows`";
+const HEALTH_CHECK_WAIT_MAX: Duration = Duration::from_secs(2);
+const JSON_FORMAT_LIMITS: &str = "its format `json` passes on only plain JSON requests, and no tensors, streams, jobs, explanations, lookups or pass-through fields; those need a format such as `row` or `rows`";
 const JSON: &str = "application/json";
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
-/// The whole milliseconds for which the caller still waits.
+/// Tells the service how many milliseconds remain until the call's deadline.
 const TIME_LEFT: HeaderName = HeaderName::from_static("x-request-timeout-ms");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
@@ -63,14 +67,14 @@ pub(super) struct ServiceClient {
     problem: Mutex<Option<String>>,
     logged_at: Mutex<Option<Instant>>,
     /// The latest health check after a failed call: when it ended, and whether it passed.
-    verdict: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    health_after_failure: tokio::sync::Mutex<Option<(Instant, bool)>>,
 }
 
 struct Endpoint {
     client: Client,
     url: Url,
     credentials: Credentials,
-    /// Empty unless the address is a secret.
+    /// The parts of the URL's path that must be hidden in messages. Empty unless the address is a secret.
     path_secrets: Vec<String>,
 }
 
@@ -95,18 +99,24 @@ impl ServiceClient {
             declared_inputs: Mutex::default(),
             problem: Mutex::default(),
             logged_at: Mutex::default(),
-            verdict: tokio::sync::Mutex::default(),
+            health_after_failure: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Reads the secrets again, because they may have been rotated, and asks for the metadata and the path `health`.
+    /// Runs the periodic health check, and stores its result. It requests the model's metadata, and the path in the
+    /// spec's `health`. The secrets are read again first, because they may have been rotated.
     pub(super) async fn check(&self) {
-        let checked = async { self.problem_of(&*self.read_endpoint().await?).await.map_or(Ok(()), Err) };
-        let problem = Box::pin(checked).await.err();
+        let find_problem = async {
+            match self.read_endpoint().await {
+                Ok(endpoint) => self.find_health_problem(&endpoint).await,
+                Err(problem) => Some(problem),
+            }
+        };
+        let problem = Box::pin(find_problem).await;
         *self.problem.lock() = problem;
     }
 
-    async fn problem_of(&self, endpoint: &Endpoint) -> Option<String> {
+    async fn find_health_problem(&self, endpoint: &Endpoint) -> Option<String> {
         if let Err(problem) = self.read_metadata(endpoint).await {
             return Some(problem);
         }
@@ -123,12 +133,14 @@ impl ServiceClient {
             return None;
         }
         let failed_at = Instant::now();
-        let mut verdict = self.verdict.lock().await;
-        if verdict.is_none_or(|(ended, _)| ended < failed_at) {
-            let problem = tokio::time::timeout(VERDICT_WAIT_MAX, Box::pin(self.problem_of(endpoint))).await;
-            *verdict = Some((Instant::now(), matches!(problem, Ok(None))));
+        let mut health_after_failure = self.health_after_failure.lock().await;
+        if health_after_failure.is_none_or(|(ended, _)| ended < failed_at) {
+            let problem =
+                tokio::time::timeout(HEALTH_CHECK_WAIT_MAX, Box::pin(self.find_health_problem(endpoint)))
+                    .await;
+            *health_after_failure = Some((Instant::now(), matches!(problem, Ok(None))));
         }
-        verdict.map(|(_, is_healthy)| is_healthy)
+        health_after_failure.map(|(_, is_healthy)| is_healthy)
     }
 
     async fn endpoint(&self) -> Result<Arc<Endpoint>, String> {
@@ -204,9 +216,9 @@ impl ServiceClient {
         let endpoint = self.endpoint().await.map_err(outage)?;
         let format = self.spec.format;
         match &call.terms.parts.body {
-            _ if format.has_tensors() => Ok(self.tensors(&endpoint, call).await?.into()),
+            _ if format.has_tensors() => Ok(self.call_with_tensors(&endpoint, call).await?.into()),
             Some(body) => self.forward_body(&endpoint, body, call).await,
-            None if format == Format::Json => Err(invalid(ONLY_BODIES.to_owned())),
+            None if format == Format::Json => Err(invalid(JSON_FORMAT_LIMITS.to_owned())),
             None => self.call_with_json_rows(&endpoint, call).await,
         }
     }
@@ -227,6 +239,7 @@ impl ServiceClient {
             status: response.status.as_u16().into(),
             content_type: content_type.unwrap_or_default().to_owned(),
             bytes: endpoint.without_secrets(response.body.clone()),
+            // `relayed_outputs` stores the reason here if no outputs can be derived from the reply.
             underived: String::new(),
         };
         let mut prediction =
@@ -237,7 +250,8 @@ impl ServiceClient {
         Ok(prediction)
     }
 
-    /// If BentoML has answered the sample, records the description of the method that its client needs.
+    /// If a BentoML server has answered the sample, records the entry of its `/schema.json` for the called method.
+    /// BentoML's client needs that entry to call the model through Starling.
     async fn add_bentoml_route(
         &self,
         endpoint: &Endpoint,
@@ -250,7 +264,7 @@ impl ServiceClient {
         }
         let Some(exchange) = prediction.exchange.as_mut() else { return };
         let path = endpoint.url.path();
-        // A proxy may have added a prefix to the method's route.
+        // A proxy may have added a prefix to the method's route, so try each split of the path into prefix and route.
         for (start, _) in path.match_indices('/') {
             let mut url = endpoint.url.clone();
             url.set_path(&format!("{}/schema.json", &path[..start]));
@@ -275,7 +289,7 @@ impl ServiceClient {
         call: &RemoteCall<'_>,
     ) -> Result<RemoteResponse, RunError> {
         let format = self.spec.format;
-        // No row is sent if a later one cannot be.
+        // All bodies are built first, so that nothing is sent if any row cannot be converted.
         let bodies = json_rows::bodies(format, call.inputs, &call.terms.parts).map_err(invalid)?;
         let envelope = self.envelope.clone().unwrap_or_default();
         let post = async |(body, rows): (String, usize)| {
@@ -318,7 +332,7 @@ impl ServiceClient {
         Ok(prediction)
     }
 
-    async fn tensors(
+    async fn call_with_tensors(
         &self,
         endpoint: &Endpoint,
         call: &RemoteCall<'_>,
@@ -342,7 +356,8 @@ impl ServiceClient {
         tensors::json_outputs(&response.body).map_err(invalid_response)
     }
 
-    /// Waits for a concurrency permit, and adds the caller's query, deadline and trace.
+    /// Sends a request on behalf of a caller, with the caller's query, deadline and trace, once a concurrency permit is
+    /// free. If it fails for an unclear reason, a health check decides whether that counts as an outage.
     async fn call(
         &self,
         endpoint: &Endpoint,
@@ -361,9 +376,8 @@ impl ServiceClient {
             Format::V2Grpc => (GRPC_TIMEOUT, format!("{remaining}m")),
             _ => (TIME_LEFT, remaining.to_string()),
         };
-        for (name, value) in
-            call.terms.traceparent.clone().map(|it| (TRACEPARENT, it)).into_iter().chain([time_left])
-        {
+        let trace_header = call.terms.traceparent.clone().map(|it| (TRACEPARENT, it));
+        for (name, value) in trace_header.into_iter().chain([time_left]) {
             if let Ok(value) = HeaderValue::try_from(value) {
                 request = request.header(name, value);
             }
@@ -380,13 +394,14 @@ impl ServiceClient {
         Err(error)
     }
 
-    /// Sends a request of this node's own, and returns the body of a success.
+    /// Sends a request that has no caller, such as one for metadata, and returns the body of a successful response.
     async fn send_request(&self, endpoint: &Endpoint, request: Request) -> Result<Bytes, RunError> {
         let sent = self.send(endpoint, request, &CallerParts::default()).await;
-        sent.map(|response| response.body).map_err(|(outcome, _)| outcome.given(None))
+        let unknown_health = None;
+        sent.map(|response| response.body).map_err(|(outcome, _)| outcome.given(unknown_health))
     }
 
-    /// Sends once, to this address alone. An error comes with the service's error message for the node's log.
+    /// Sends without retries or redirects. An error comes with the service's error message for the node's log.
     async fn send(
         &self,
         endpoint: &Endpoint,
@@ -400,7 +415,7 @@ impl ServiceClient {
             .credentials(&endpoint.credentials)
             .timeout(timeout)
             .body_bytes_max(self.response_bytes_max);
-        let late = |_| {
+        let timed_out = |_| {
             (
                 Outcome::unanswered(format!(
                     "the service has not answered within {}",
@@ -409,9 +424,12 @@ impl ServiceClient {
                 None,
             )
         };
-        match tokio::time::timeout(timeout, Box::pin(endpoint.client.send(&request))).await.map_err(late)? {
+        match tokio::time::timeout(timeout, Box::pin(endpoint.client.send(&request)))
+            .await
+            .map_err(timed_out)?
+        {
             Ok(response) if self.spec.format != Format::V2Grpc => Ok(response),
-            // An error without a body has its status in the headers.
+            // gRPC sends its status in the trailers, or in the headers if the response has no body.
             Ok(response) => {
                 let status =
                     [&response.headers, &response.trailers].into_iter().find_map(Status::from_header_map);
@@ -451,9 +469,12 @@ impl Endpoint {
         let query = self.url.query().map(|query| format!("?{query}"));
         let secrets =
             Vec::from_iter(query.into_iter().chain(path).chain(self.credentials.long_secrets().cloned()));
-        match (!secrets.is_empty()).then(|| str::from_utf8(&body).ok()).flatten() {
-            Some(text) => scrubbed(text, &secrets).into(),
-            None => body,
+        if secrets.is_empty() {
+            return body;
+        }
+        match str::from_utf8(&body) {
+            Ok(text) => scrubbed(text, &secrets).into(),
+            Err(_) => body,
         }
     }
 }
@@ -499,7 +520,7 @@ impl RemoteService for ServiceClient {
     fn check_repeatable(&self) -> Result<(), String> {
         if self.spec.format == Format::Json {
             return Err(format!(
-                "the remote service '{}' gets only requests, because {ONLY_BODIES}",
+                "the remote service '{}' gets only requests, because {JSON_FORMAT_LIMITS}",
                 self.name
             ));
         }

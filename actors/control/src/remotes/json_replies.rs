@@ -1,6 +1,9 @@
 //! Parses the plain JSON response of an external model service into a value for each row, and then into outputs. A
 //! relayed call forwards the caller's body unchanged; a rebuilt call has a body that was built from tensors. An
 //! envelope is the wrapper keys around the rows.
+//!
+//! When a version is pushed, a sample request is sent to its service. The response defines the outputs that are
+//! expected from then on. A record is a JSON object.
 
 use std::collections::BTreeSet;
 
@@ -18,8 +21,7 @@ use super::spec::Format;
 
 const PREDICTIONS: &str = "predictions";
 const FIELDS_MAX: usize = 1_024;
-/// Maximum number of bytes of the values outside the columns of a response, after they are repeated for each
-/// row.
+/// A field that has one value for the whole response is copied into each row. This limits the total size of the copies.
 const REPEATED_BYTES_MAX: usize = 16 << 20;
 
 /// Returns a value for each row of one rebuilt call.
@@ -30,10 +32,11 @@ pub(super) fn values_of(
     rows: usize,
 ) -> Result<Vec<Value>, String> {
     let answer = python_json::from_slice(answer).map_err(|_| "it is not JSON")?;
-    by_row(format, unwrapped(Some(envelope), answer)?, (format != Format::Row).then_some(rows))
+    by_row(format, without_envelope(Some(envelope), answer)?, (format != Format::Row).then_some(rows))
 }
 
-/// Derives the outputs from the reply to a body. That cannot fail the call.
+/// Derives the outputs from the reply to a relayed call. If that is impossible, the call still succeeds without
+/// outputs, and the reason is stored in `reply.underived`.
 pub(super) fn relayed_outputs(
     format: Format,
     envelope: Option<&Envelope>,
@@ -45,6 +48,7 @@ pub(super) fn relayed_outputs(
     let is_rewritten = parsed.as_ref().is_some_and(|answer| is_rewritten(format, envelope, answer));
     let as_text =
         || if format == Format::Json { str::from_utf8(&reply.bytes).ok().map(Value::from) } else { None };
+    // `None` means that the whole response belongs to one row. The other formats answer even one row with a list.
     let rows = match format {
         Format::Json | Format::Row => body.rows,
         _ => body.rows.or(Some(1)),
@@ -56,8 +60,8 @@ pub(super) fn relayed_outputs(
             && !parsed.as_ref().is_some_and(|answer| has_entries(envelope, answer, length))
     };
     let rows = rows.map(|rows| rows as usize).filter(|rows| !is_vector(*rows));
-    let derived = parsed.or_else(as_text).ok_or_else(|| "it is not JSON".to_owned());
-    let answer = match derived.and_then(|answer| by_row(format, unwrapped(envelope, answer)?, rows)) {
+    let content = parsed.or_else(as_text).ok_or_else(|| "it is not JSON".to_owned());
+    let answer = match content.and_then(|answer| by_row(format, without_envelope(envelope, answer)?, rows)) {
         Ok(values) => {
             let mut answer = outputs_of(format, &values, call);
             if call.terms.parts.is_sample {
@@ -77,12 +81,12 @@ pub(super) fn relayed_outputs(
 /// Whether the response, or one of its fields, is a list of this length.
 fn has_entries(envelope: Option<&Envelope>, answer: &Value, length: usize) -> bool {
     let is_column = |value: &Value| value.as_array().is_some_and(|all| all.len() == length);
-    unwrapped(envelope, answer.clone()).is_ok_and(|answer| {
+    without_envelope(envelope, answer.clone()).is_ok_and(|answer| {
         is_column(&answer) || answer.as_object().is_some_and(|fields| fields.values().any(is_column))
     })
 }
 
-/// See [`RemoteResponse::is_rewritten`].
+/// Whether the service's answer lacks the form that `format` promises to callers, so that it cannot be passed on as is.
 fn is_rewritten(format: Format, envelope: Option<&Envelope>, answer: &Value) -> bool {
     match format {
         _ if envelope.is_some() => false,
@@ -119,7 +123,7 @@ pub(super) fn exchange(
     })
 }
 
-fn unwrapped(envelope: Option<&Envelope>, answer: Value) -> Result<Value, &'static str> {
+fn without_envelope(envelope: Option<&Envelope>, answer: Value) -> Result<Value, &'static str> {
     let Some(path) = envelope.and_then(|envelope| envelope.response.as_ref()) else { return Ok(answer) };
     value_at(&answer, path).cloned().ok_or("it lacks the path that `envelope.response` names")
 }
@@ -130,7 +134,7 @@ fn by_row(format: Format, mut answer: Value, rows: Option<usize>) -> Result<Vec<
     if rows == 0 {
         return Err("its request has no rows".to_owned());
     }
-    // TensorFlow Serving answers `inputs` with `outputs`.
+    // If a request uses the key `inputs`, TensorFlow Serving puts its results under `outputs` instead of `predictions`.
     let key =
         if format == Format::KserveV1 && answer.get(PREDICTIONS).is_none() { "outputs" } else { PREDICTIONS };
     match (format, answer.get_mut(key)) {
@@ -146,6 +150,8 @@ fn by_row(format: Format, mut answer: Value, rows: Option<usize>) -> Result<Vec<
     match answer {
         Value::Array(all) if all.len() == rows => Ok(all),
         Value::Array(all) => Err(format!("it has {} rows for {rows}", all.len())),
+        // An object of columns becomes one object for each row. The format `json` also allows fields that are not
+        // columns. These are copied into each row, or dropped if the copies would be too large.
         Value::Object(mut fields) if format == Format::Json || fields.values().all(is_column) => {
             fields.retain(|_, value| is_column(value) || rows == 1 || may_repeat(value));
             let cell =
@@ -160,7 +166,8 @@ fn by_row(format: Format, mut answer: Value, rows: Option<usize>) -> Result<Vec<
     }
 }
 
-/// Returns the expected outputs that the rows have, and ignores other fields. At the push, returns all that they have.
+/// Returns the expected outputs that the rows have, and ignores other fields. For the sample request, no outputs are
+/// expected yet, so all fields become outputs.
 pub(super) fn outputs_of(format: Format, rows: &[Value], call: &RemoteCall<'_>) -> RemoteResponse {
     if call.expected.is_empty() {
         return infer_outputs(format, rows, call.outputs);
@@ -182,11 +189,13 @@ pub(super) fn outputs_of(format: Format, rows: &[Value], call: &RemoteCall<'_>) 
     Vec::from_iter(call.expected.iter().filter_map(output)).into()
 }
 
-/// The outputs in the order of their names. `paths` adds nested ones.
+/// Makes an output of each field of the rows, sorted by name. Rows that are plain values give a single output. `paths`
+/// names nested fields, such as `result.score`, that become outputs too.
 fn infer_outputs(format: Format, rows: &[Value], paths: &[String]) -> RemoteResponse {
     let mut names = BTreeSet::new();
     if rows.iter().all(is_record) {
-        names.extend(rows.iter().flat_map(|row| fields_of(row, format == Format::Json)).map(|(name, _)| name))
+        let flattens_objects = format == Format::Json;
+        names.extend(rows.iter().flat_map(|row| fields_of(row, flattens_objects)).map(|(name, _)| name))
     } else {
         names.extend([ONLY_OUTPUT.to_owned()])
     }
@@ -196,6 +205,7 @@ fn infer_outputs(format: Format, rows: &[Value], paths: &[String]) -> RemoteResp
     for name in names {
         let values = column(rows, &name);
         let is_empty = values.iter().all(|value| value.is_null());
+        // A field with only nulls reveals no type, so it is read as text.
         let Some(column) = column_of_json(&values, is_empty) else { continue };
         let is_nested =
             is_json_text(&column) && values.iter().any(|value| value.is_array() || is_record(value));
@@ -217,7 +227,7 @@ fn cell<'a>(row: &'a Value, name: &str) -> Option<&'a Value> {
     if is_record(row) { value_at(row, name) } else { (name == ONLY_OUTPUT).then_some(row) }
 }
 
-/// A field that a row lacks is null there.
+/// Returns the field's value in each row, with null for the rows that lack it.
 fn column<'a>(rows: &'a [Value], name: &str) -> Vec<&'a Value> {
     rows.iter().map(|row| cell(row, name).unwrap_or(&Value::Null)).collect()
 }

@@ -1,4 +1,7 @@
-//! Classifies a failed call to a remote service by its status codes, to decide which side is at fault. Pure.
+//! Classifies a failed call to a remote service by its status codes, to decide which side is at fault.
+//!
+//! `Declined` means that the caller's request was at fault, and `Outage` that the service is unavailable. `Failed`
+//! means that the service is up, but could not answer this request.
 
 use std::time::Duration;
 
@@ -14,15 +17,15 @@ use super::spec::Format;
 use crate::http::{ErrorKind, HttpRejection};
 
 pub(super) const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Triton sends this message with the status of an outage.
+/// Triton reports an overload with this message, but with a status that otherwise means an outage.
 const QUEUE_IS_FULL: &str = "Exceeds maximum queue size";
-/// MLflow's traceback has the paths of its server.
+/// The field of an MLflow error with its traceback. It is hidden from callers, because it shows the server's paths.
 const STACK_TRACE: &str = "stack_trace";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Decided(RunError),
-    /// The error of this row, unless the service is down.
+    /// Either only this request has failed, or the service is down. [`Outcome::given`] decides which.
     Unclear {
         error: RunError,
         has_response: bool,
@@ -61,10 +64,12 @@ pub(super) fn from_failure(failure: &ErrorKind, format: Format, parts: &CallerPa
     let overloaded = RunError::Overloaded(rejection.retry_after.unwrap_or(DEFAULT_RETRY_AFTER));
     let fields = serde_json::from_str::<Map<String, Value>>(&rejection.body).ok();
     let field = |name: &str| fields.as_ref().and_then(|fields| fields.get(name));
-    // MLflow has one code for its model's exceptions and for bad input.
-    let has_raised = format == Format::Mlflow
+    // MLflow answers BAD_REQUEST both for bad input and for an exception in the model. If this node has found nothing
+    // wrong with the input, the model is taken to be the cause.
+    let is_model_exception = format == Format::Mlflow
         && field("error_code").is_some_and(|it| *it == "BAD_REQUEST")
         && !parts.has_invalid_inputs;
+    // A caller whose body was forwarded unchanged also gets the service's own error reply.
     let with_reply =
         |error: RunError| match parts.body.as_ref().and_then(|_| reply(rejection, format, &error)) {
             Some(reply) => RunError::Relayed(Box::new(error), Box::new(reply)),
@@ -74,9 +79,10 @@ pub(super) fn from_failure(failure: &ErrorKind, format: Format, parts: &CallerPa
     match rejection.status.as_u16() {
         429 => Outcome::Decided(overloaded),
         503 if rejection.message.ends_with(QUEUE_IS_FULL) => Outcome::Decided(overloaded),
+        // Redirects, refused credentials and an unavailable server affect all requests.
         300..400 | 401 | 403 | 407 | 502 | 503 => Outcome::Decided(RunError::Outage(reason())),
         404 | 405 => unclear(with_reply(RunError::Failed(reason()))),
-        400 if has_raised => Outcome::Decided(RunError::Failed(reason())),
+        400 if is_model_exception => Outcome::Decided(RunError::Failed(reason())),
         status @ 400..500 => {
             let status = DeclinedStatus::new(status.into()).unwrap_or(DeclinedStatus::BadRequest);
             let message =
@@ -88,16 +94,17 @@ pub(super) fn from_failure(failure: &ErrorKind, format: Format, parts: &CallerPa
 }
 
 /// Builds the error reply that is relayed to the caller, without MLflow's stack trace. For formats other than `json`,
-/// it gets a text in `error`. Returns `None` if the body is incomplete, or needs a change and is not an object.
+/// the reply must have a string field `error`, which is added if necessary. Returns `None` if the body was not read
+/// completely, or if it would have to be changed but is not a JSON object.
 fn reply(rejection: &HttpRejection, format: Format, error: &RunError) -> Option<RawReply> {
     let object = Json::parse(rejection.body.as_bytes()).ok().filter(|it| it.kind() == JsonKind::Object);
     let kind_of = |key: &str| object?.entries().find(|(name, _)| name == key).map(|(_, value)| value.kind());
     let has_trace = kind_of("error_code").is_some() && kind_of(STACK_TRACE).is_some();
     let adds_error = format != Format::Json && kind_of("error") != Some(JsonKind::String);
     let body = if has_trace || adds_error {
-        // The other values keep their order and their digits.
-        let is_kept = |name: &str| !(has_trace && name == STACK_TRACE || adds_error && name == "error");
-        let kept = object?.entries().filter(|(name, _)| is_kept(name));
+        // The object is rebuilt from the original text of its values, to preserve their order and number formats.
+        let is_removed = |name: &str| (has_trace && name == STACK_TRACE) || (adds_error && name == "error");
+        let kept = object?.entries().filter(|(name, _)| !is_removed(name));
         let kept = kept.map(|(name, value)| format!("{}:{}", Value::from(name), value.text()));
         let added = adds_error.then(|| format!(r#""error":{}"#, Value::from(error.to_string())));
         format!("{{{}}}", Vec::from_iter(kept.chain(added)).join(","))
@@ -132,7 +139,7 @@ pub(super) fn invalid_response(problem: String) -> RunError {
     RunError::Failed(format!("the service's answer is wrong: {problem}").into())
 }
 
-/// Has neither the service's address nor its error message.
+/// Describes a failure without the service's address or its error message, either of which may be confidential.
 fn describe_failure(failure: &ErrorKind) -> String {
     match failure {
         ErrorKind::Rejected(rejection) if rejection.status.is_redirection() => {

@@ -1,4 +1,5 @@
 //! `kind: Remote`: where a service is, how it is called, and which model may call it.
+//! A remote version of a model has no model file to run, and forwards its requests to such an external service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,13 +20,14 @@ use crate::resources::document::spec_of;
 use crate::resources::{FieldError, Kind, Secret, Subject, all_of};
 use crate::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 
-/// A version has at most so many instances, each of which waits for one call.
+/// Maximum number of concurrent calls from one node. Each call occupies one instance of the version, and a version
+/// cannot have more instances than this.
 const CONCURRENCY_MAX: u32 = 64;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 const TIMEOUT_MAX: Duration = Duration::from_mins(10);
 const HEADERS_MAX: usize = 32;
-/// The client writes these itself.
-const OWN_HEADERS: [&str; 5] =
+/// Headers that the node's HTTP client sets itself, and that `headers` therefore must not contain.
+const RESERVED_HEADERS: [&str; 5] =
     ["connection", "content-length", "content-type", "traceparent", "transfer-encoding"];
 
 /// A service that answers the remote versions of one model.
@@ -89,14 +91,15 @@ impl Remote {
             .any(|it| it.model == model && it.has_side_effects())
     }
 
-    /// Whether a manifest has declared this version with `format: json`.
+    /// Whether a manifest has declared this version with `format: json`. Its service gets the callers' request bodies
+    /// unchanged, and cannot be called with tensors.
     pub fn takes_only_bodies(state: &State, model: &str, label: &str) -> bool {
         let name = name_for_version(model, label);
         let document = all_of::<Self>(state).find(|it| it.key.name.as_str() == name);
         document.and_then(|it| spec_of::<Self>(it)).is_some_and(|it| it.format == Format::Json)
     }
 
-    /// The label of a version that gets requests, and sends them to the document with this name.
+    /// Returns the label of a version that has traffic and calls this service. `name` is the name of this resource.
     pub(crate) fn version_with_traffic(&self, name: &str, state: &State) -> Option<String> {
         let model = state.models.get(&self.model)?;
         let route = state.routes.get(&self.model)?;
@@ -104,6 +107,8 @@ impl Remote {
             route.weights.iter().filter(|(_, weight)| weight.get() > 0).map(|(ordinal, _)| *ordinal);
         let ordinals = weighted.chain(route.rules.iter().map(|rule| rule.version));
         let version = ordinals.filter_map(|ordinal| model.versions.get(&ordinal)).find(|version| {
+            // A contract records the API of the version's service, and names its `Remote`. Without one, the resource
+            // is named after the version, as in `churn.v2`.
             match Contract::from_version(version) {
                 Some(contract) => contract.remote.as_deref() == Some(name),
                 None => name_for_version(&self.model, version.label.as_str()) == name,
@@ -139,6 +144,7 @@ impl Kind for Remote {
             );
         }
         self.url.check("spec.url", &["http", "https"])?;
+        // For the Open Inference Protocol, the URL must name a model. A secret URL cannot be checked here.
         if let Address::Plain(url) = &self.url
             && self.format.has_tensors()
             && let Some(Err(problem)) = url.parse().ok().map(|url| ModelAddress::new(&url))
@@ -159,15 +165,16 @@ impl Kind for Remote {
         let is_path = |path: &String| {
             path.starts_with('/') && !path.contains(['?', '#', '\\']) && !path.starts_with("//")
         };
-        if !self.health.iter().all(is_path) {
+        if self.health.as_ref().is_some_and(|health| !is_path(health)) {
             return invalid("health", "must be a path on the server of `url`, such as /healthz".to_owned());
         }
         if self.headers.len() > HEADERS_MAX {
             return invalid("headers", format!("must have at most {HEADERS_MAX} entries"));
         }
-        let is_free =
-            |name: &str| name.parse::<HeaderName>().is_ok_and(|name| !OWN_HEADERS.contains(&name.as_str()));
-        if let Some(name) = self.headers.keys().find(|name| !is_free(name)) {
+        let can_be_set = |name: &str| {
+            name.parse::<HeaderName>().is_ok_and(|name| !RESERVED_HEADERS.contains(&name.as_str()))
+        };
+        if let Some(name) = self.headers.keys().find(|name| !can_be_set(name)) {
             return invalid(&format!("headers.{name}"), "is not a header that can be set".to_owned());
         }
         if !(1..=CONCURRENCY_MAX as usize).contains(&self.concurrency()) {
@@ -198,6 +205,7 @@ impl Monitored for Remote {
     const FINDINGS: &'static [(&'static str, Probe)] = &[("remoteFailing", failing)];
 }
 
+/// Reports each service that some node has found to be failing, for `starling status`.
 fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let reading = |remote: &Arc<Resource>| {
         let name = remote.key.name.as_str();

@@ -1,4 +1,5 @@
-//! The client side of the Open Inference Protocol, over REST and gRPC. Pure.
+//! The client side of the Open Inference Protocol, over REST and gRPC. It builds requests and parses responses, and
+//! does no I/O itself.
 
 use std::fmt::Write;
 
@@ -22,7 +23,9 @@ use starling_tensors::{Scalar, bytes_elements, element_count};
 use url::Url;
 
 const GRPC_SERVICE: &str = "/inference.GRPCInferenceService";
-/// A flag for compression, and the length of the message.
+/// The first byte of a gRPC message that is not compressed.
+const UNCOMPRESSED: u8 = 0;
+/// Each gRPC message is preceded by one byte that flags compression, and four bytes with its length.
 const GRPC_PREFIX_BYTES: usize = 5;
 
 pub(super) struct ModelAddress {
@@ -83,13 +86,14 @@ impl ModelAddress {
         url
     }
 
+    /// A warning for the user if the address does not pin a version.
     pub(super) fn notice(&self) -> Option<String> {
         let notice =
             "the service's address names no version, so its server may change the model behind this version";
         self.version.is_empty().then(|| notice.to_owned())
     }
 
-    /// Returns the address and the body.
+    /// Returns the URL and the body of the gRPC request for the model's metadata.
     pub(super) fn grpc_metadata(&self) -> (Url, Bytes) {
         self.grpc(
             "ModelMetadata",
@@ -128,7 +132,7 @@ impl ModelAddress {
 
     fn grpc(&self, method: &str, message: &impl Message) -> (Url, Bytes) {
         let mut body = Vec::with_capacity(GRPC_PREFIX_BYTES + message.encoded_len());
-        body.put_u8(0);
+        body.put_u8(UNCOMPRESSED);
         body.put_u32(message.encoded_len() as u32);
         // Encoding into a `Vec` cannot run out of space.
         let _ = message.encode(&mut body);
@@ -147,15 +151,15 @@ pub(super) fn for_server(
         let mut input = input.clone();
         // With `has_floats`, `raw` holds 64-bit floats instead of the type in `spec`.
         let needs_narrowing = input.has_floats && input_type == DataType::Fp32;
-        if let Some(rounded) =
-            needs_narrowing.then(|| starling_tensors::cast(DataType::Fp64, &input.raw, input_type)).flatten()
+        if needs_narrowing
+            && let Some(rounded) = starling_tensors::cast(DataType::Fp64, &input.raw, input_type)
         {
             input.raw = rounded.into();
             input.has_floats = false;
         }
         let is_text = input_type == DataType::Bytes;
-        if input.has_floats || is_text && bytes_elements::slices(&input.raw).any(|text| text == MISSING_TEXT)
-        {
+        let has_missing_text = is_text && bytes_elements::slices(&input.raw).any(|text| text == MISSING_TEXT);
+        if input.has_floats || has_missing_text {
             let TensorSpec { name, data_type, .. } = &input.spec;
             return Err(format!(
                 "input '{name}' has a missing value or a fraction, which the service's {} cannot hold",
@@ -172,7 +176,7 @@ pub(super) fn for_server(
     inputs.iter().map(fitted).collect()
 }
 
-/// Adds an entry to the object that is being written, unless there are no parameters.
+/// Appends `,"KEY":{…}` to the unfinished JSON object in `json`, unless there are no parameters.
 pub(super) fn push_parameters(key: &str, parameters: &ParameterMap, json: &mut String) {
     let value = |(name, it): (&String, _)| Some((name.clone(), message_tensors::parameter_to_json(it)?));
     if !parameters.is_empty() {
@@ -190,14 +194,17 @@ pub(super) fn json_body(
         let RemoteInput { spec: TensorSpec { name, data_type, shape, .. }, raw, .. } = &inputs[index];
         body.push_str(r#"{"name":"#);
         push_quoted(name, body);
-        parts.for_input(name).into_iter().for_each(|own| push_parameters("parameters", own, body));
+        if let Some(input_parameters) = parts.for_input(name) {
+            push_parameters("parameters", input_parameters, body);
+        }
         let _ = write!(body, r#","datatype":"{}","shape":{shape:?},"data":"#, data_type.name());
-        let is_special = |element: &[u8]| {
+        // JSON cannot express NaN, which stands for a missing value, or infinities.
+        let is_non_finite = |element: &[u8]| {
             starling_tensors::elements::number(*data_type, element).is_some_and(|number| !number.is_finite())
         };
-        let has_special =
-            data_type.element_bytes().is_some_and(|size| raw.chunks_exact(size).any(is_special));
-        let written = write_json(data_type.name(), raw, body).ok().filter(|()| !has_special);
+        let has_non_finite =
+            data_type.element_bytes().is_some_and(|size| raw.chunks_exact(size).any(is_non_finite));
+        let written = write_json(data_type.name(), raw, body).ok().filter(|()| !has_non_finite);
         body.push('}');
         written.ok_or_else(|| {
             format!(
@@ -231,7 +238,9 @@ pub(super) fn json_outputs(answer: &[u8]) -> Result<Vec<(String, OutputColumn)>,
                 .collect();
         }
         let scalars = values.into_iter().map(Scalar::from_json).collect::<Option<Vec<_>>>()?;
-        (element_count(&shape) == Some(scalars.len())).then_some(())?;
+        if element_count(&shape) != Some(scalars.len()) {
+            return None;
+        }
         Some((name, column_of(DataType::from_name(&datatype)?, shape, scalars.into_iter())?))
     };
     let outputs = outputs.ok_or("it is not JSON with `outputs`")?;
@@ -254,8 +263,8 @@ fn invalid() -> String {
 }
 
 fn message_in<M: Message + Default>(body: &Bytes) -> Result<M, String> {
-    let is_plain = body.first() == Some(&0) && body.len() >= GRPC_PREFIX_BYTES;
-    let message = is_plain.then(|| M::decode(body.slice(GRPC_PREFIX_BYTES..)).ok()).flatten();
+    let is_uncompressed = body.first() == Some(&UNCOMPRESSED) && body.len() >= GRPC_PREFIX_BYTES;
+    let message = is_uncompressed.then(|| M::decode(body.slice(GRPC_PREFIX_BYTES..)).ok()).flatten();
     message.ok_or_else(|| "it is not an Open Inference Protocol message".to_owned())
 }
 
@@ -299,6 +308,7 @@ impl ServerConfig {
     }
 
     pub(super) fn add_to(&self, metadata: &mut RemoteMetadata) {
+        // In Triton, a maximum of 0 means that the model does not support batching.
         metadata.has_no_batch_axis = self.max_batch_size == 0;
         for input in &mut metadata.inputs {
             input.optional = self.input.iter().any(|it| it.name == input.name && it.optional);

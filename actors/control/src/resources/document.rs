@@ -1,4 +1,4 @@
-//! Reads documents as users write them, and converts them to the form that the log keeps.
+//! Validates the manifests of resources as users write them, and converts them to the JSON that the Raft log stores.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::field_error::describe_value;
 use super::{FieldError, KindInfo};
 use crate::suggestions::did_you_mean;
 
-/// The only version so far.
+/// The only supported value of a manifest's `apiVersion`.
 pub const API_VERSION: &str = "starling/v1";
 
 /// The parts of a resource that a user writes.
@@ -47,7 +47,8 @@ pub(super) struct Metadata {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Document {
     pub key: ResourceKey,
-    /// The form that the log keeps: without the status and aliases, and with the fields in order of name.
+    /// The JSON that the Raft log stores. It has no status, its fields are sorted by name, and aliases of field names
+    /// are replaced by the original names.
     pub text: Arc<str>,
     /// Feature level that every node must support to read the document.
     pub needs: FeatureLevel,
@@ -56,13 +57,14 @@ pub struct Document {
 }
 
 impl Document {
-    /// Checks a document of one of the kinds. Ignores a `status`, because users edit the output of `get`.
+    /// Validates a document, whose kind must be among `kinds`. A `status` is ignored, so that users can edit the output
+    /// of `starling get` and apply it again.
     pub fn read(document: Value, kinds: &[KindInfo]) -> Result<Self, FieldError> {
         Self::read_as_written(document.clone(), &document, kinds)
     }
 
-    /// Like [`Self::read`], for a YAML file. `written` is the same document, with numbers and booleans as the strings
-    /// in the file. A field for a string gets its value from there.
+    /// Like [`Self::read`], for a YAML file. `written` is the same document, but with numbers and booleans kept as
+    /// their original text. String fields are read from it, so that `version: 1.10` does not become `1.1`.
     pub fn read_as_written(
         mut document: Value,
         written: &Value,
@@ -75,6 +77,7 @@ impl Document {
             fields.retain(|_, value| !value.is_null());
         }
         let (metadata, summary, needs) = (kind.read)(&mut document, written)?;
+        // Store each field under the name with which it was first released, which older nodes know too.
         for field in kind.aliased {
             use_released_name(&mut document["spec"], field);
         }
@@ -89,7 +92,7 @@ impl Document {
 }
 
 impl KindInfo {
-    /// Returns the kind as the keys of resources contain it.
+    /// Returns the kind's name in the type that a [`ResourceKey`] uses.
     pub fn key(&self) -> Result<KindName, starling_domain::identifiers::InvalidName> {
         self.name.parse()
     }
@@ -120,13 +123,14 @@ pub fn check_kind(document: &Value, known: &[&str]) -> Result<usize, FieldError>
     })
 }
 
-/// Reads only the `spec` of a document. Returns `None` if a newer release has written it.
+/// Parses the `spec` from the JSON of a document. Unlike [`spec_of`], it ignores the rest of the document. Returns
+/// `None` if the `spec` cannot be read, for example because a newer release has written it.
 pub fn spec<Spec: DeserializeOwned>(document: &str) -> Option<Spec> {
     let mut document: Value = serde_json::from_str(document).ok()?;
     serde_json::from_value(document.get_mut("spec")?.take()).ok()
 }
 
-/// Returns the `spec` of a resource in the log, or `None` if a newer binary has written something that this
+/// Returns the `spec` of a stored resource, or `None` if a newer binary has written something that this
 /// one cannot read.
 pub fn spec_of<Spec: DeserializeOwned>(resource: &Resource) -> Option<Spec> {
     let document: Value = serde_json::from_str(&resource.document).ok()?;

@@ -12,17 +12,18 @@ use super::document::{API_VERSION, Manifest, Metadata};
 use super::{FieldError, reader};
 use crate::signals::{Monitored, Probe, Signal};
 
-/// What a resource is about. This decides how much of the resource is visible to a token that is limited to some
+/// What a resource is about. This decides how much of the resource is visible to an API token that is limited to some
 /// models.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
     /// The resource is about no model, and every token sees all of it.
     Cluster,
-    /// The document is about no model, but the status may mention any.
+    /// The resource's spec is not about a particular model, but its status may mention any model.
     AnyModel,
-    /// Tokens for none of these models see only its names, states and numbers.
+    /// The resource is about these models. A token that covers none of them sees only names, states and numbers.
     Models(Vec<String>),
-    /// Even its numbers come from the data of this model, so other tokens see nothing.
+    /// The resource reveals data of this model, even in its numbers, so a token that does not cover the model sees
+    /// nothing of it. `None` means that the model is unknown, which hides the resource from all limited tokens.
     DataOf(Option<String>),
 }
 
@@ -32,7 +33,7 @@ impl Subject {
     }
 }
 
-/// The `spec` of a kind. Editors show the doc comments of the type that implements it.
+/// The `spec` of a kind. The doc comments of the implementing type go into the JSON schema, which text editors show.
 pub trait Kind: DeserializeOwned + JsonSchema + Monitored {
     /// Name in manifests, such as `Contact`.
     const NAME: &'static str;
@@ -42,7 +43,7 @@ pub trait Kind: DeserializeOwned + JsonSchema + Monitored {
     const SINCE: FeatureLevel;
     /// Whether the controller has to end some work before a resource can be deleted.
     const HAS_FINALIZER: bool = false;
-    /// Released names of the fields of the `spec` that have an alias.
+    /// The fields of the `spec` that also accept an alias, by their original names, under which they are stored.
     const ALIASED: &'static [&'static str] = &[];
 
     /// Checks what types cannot express. The paths in errors begin with `spec`.
@@ -69,12 +70,17 @@ pub struct KindInfo {
     pub name: &'static str,
     pub plural: &'static str,
     pub has_finalizer: bool,
+    /// The metrics that alerts can watch, each with the function that measures it.
     pub(crate) signals: &'static [(Signal, Probe)],
+    /// Further problems that only `starling status` shows, each with the function that detects it.
     pub(crate) findings: &'static [(&'static str, Probe)],
     pub(super) aliased: &'static [&'static str],
+    /// Validates a document, and converts its values in place to the types of their fields. The second argument is the
+    /// same document with numbers and booleans kept as their original text.
     pub(super) read: fn(&mut Value, &Value) -> Result<Checked, FieldError>,
-    /// Describes the `spec` in a few words, even if it would be refused today.
+    /// Describes the `spec` in a few words, even if it no longer passes [`Kind::check`].
     pub(crate) summary: fn(Value) -> Option<String>,
+    /// Takes the resource's name, and its JSON document unless it was deleted.
     pub(crate) subject: fn(&str, Option<&str>, &State) -> Subject,
     schema: fn(&mut SchemaGenerator) -> Schema,
 }

@@ -1,5 +1,8 @@
 //! Reads the values of a manifest with serde. A type that takes a string gets it as it is written, one that
 //! takes a number gets a number, and each error has the path of its field.
+//!
+//! YAML parses `version: 1.10` as the number 1.1. The reader therefore gets each document twice: once as parsed, and
+//! once as `written`, where numbers and booleans are kept as their original text.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -19,14 +22,16 @@ use crate::suggestions::did_you_mean_if_similar;
 
 pub type Parsed<T> = Result<T, FieldError>;
 
-/// Name of the last variant of an enum that is chosen by the form of the value, not by a word in it. The other
-/// variants are called `object`, or by the fields of which the object must have one, such as `outputs|others`.
+/// If an enum's last variant has this name, the variant is chosen by the shape of the value instead of by a keyword.
+/// The first variant that matches is taken. One named `object` matches any object, and one with a name such as
+/// `outputs|others` matches an object that has one of those fields. The last variant matches everything.
 const FALLBACK_VARIANT: &str = "otherwise";
 
 /// Name of a newtype that takes a string or a list of strings.
 const ONE_OR_MANY: &str = "OneOrMany";
 
-/// The replacements for values that are not written in the type of their field, by the address of the value.
+/// Replacements that give values the type of their field, such as the number 1000 for the string "1_000". The key is
+/// the address of the value within the document. It only identifies the value, and is never dereferenced.
 type Conversions = RefCell<HashMap<*const Value, Value>>;
 
 /// Reads a document. `written` is the same document, with numbers and booleans as the strings in the file.
@@ -35,11 +40,12 @@ pub fn read<'a, T: Deserialize<'a>>(document: &'a Value, written: &'a Value) -> 
 }
 
 /// Like [`read`], for a document that is stored. Nodes parse those with plain `serde_json`, so each value is converted
-/// to the type of its field. A number for a string is refused unless `written` has its spelling.
+/// to the type of its field. A number in a string field is refused unless `written` has its original text.
 pub(super) fn read_for_storage<T: DeserializeOwned>(document: &mut Value, written: &Value) -> Parsed<T> {
     if let Ok(parsed) = T::deserialize(&*document) {
         return Ok(parsed);
     }
+    // Collect the conversions in a first pass, apply them, and then parse the result as the nodes will.
     let conversions = Conversions::default();
     T::deserialize(Field { value: document, written, conversions: Some(&conversions) })?;
     convert(document, &mut conversions.into_inner());
@@ -73,6 +79,7 @@ struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
+    /// Records that this value is to be replaced by `converted` in the stored document.
     fn store_as(self, converted: impl Into<Value>) {
         if let Some(conversions) = self.conversions {
             conversions.borrow_mut().insert(ptr::from_ref(self.value), converted.into());
@@ -85,9 +92,11 @@ impl<'a> Field<'a> {
 
     fn entries(self) -> Entries<'a> {
         let rest = self.value.as_object().into_iter().flatten();
+        // Until the first key is read, `current` is a placeholder that only passes on `conversions`.
         Entries { rest, written: self.written, current: ("", self) }
     }
 
+    /// Reads an unsigned integer up to `max`. It may also be written as a string, such as "1_000".
     fn count(self, max: u64) -> Parsed<u64> {
         let number = match self.value {
             Value::Number(number) => number.as_u64(),
@@ -102,7 +111,7 @@ impl<'a> Field<'a> {
         Ok(number)
     }
 
-    /// Whether the value has the form after which a variant is named.
+    /// Whether the value has the shape that the variant's name describes; see [`FALLBACK_VARIANT`].
     fn matches_variant(self, variant: &str) -> bool {
         match variant {
             FALLBACK_VARIANT => true,
@@ -111,11 +120,13 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Returns the chosen one of the alternatives, written as a word or as the only field of an object.
+    /// Finds which of the `known` variants the value names. It is either a keyword, such as `thompson`, or an object
+    /// with a single field, such as `{ canary: … }`.
     fn choice(self, known: &[&str]) -> Parsed<Choice<'a>> {
         let (word, content) = match (self.value, self.written) {
             (Value::Object(fields), _) => {
                 let mut entries = self.entries();
+                // `next_key` loads the only field into `entries.current`.
                 if fields.len() != 1 || entries.next_key::<String>()?.is_none() {
                     let problem =
                         format!("has {} entries and must have one of {}", fields.len(), known.join(", "));
@@ -200,7 +211,8 @@ impl<'de> Deserializer<'de> for Field<'de> {
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, name: &'static str, visitor: V) -> Parsed<V::Value> {
         if name == ONE_OR_MANY {
-            // An untagged enum does not request a string, so it would get `-99` as a number.
+            // The newtype holds an untagged enum, for which serde never calls `deserialize_str`. Give it the original
+            // text, because it would otherwise get `-99` as a number.
             self.store_as(self.written.clone());
             return visitor.visit_newtype_struct(Field { value: self.written, ..self });
         }
@@ -268,7 +280,8 @@ impl<'de> MapAccess<'de> for Entries<'de> {
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Parsed<Option<K::Value>> {
         let Some((name, value)) = self.rest.next() else { return Ok(None) };
         let written = self.written.get(name).unwrap_or(value);
-        self.current = (name.as_str(), Field { value, written, ..self.current.1 });
+        let (_, Field { conversions, .. }) = self.current;
+        self.current = (name.as_str(), Field { value, written, conversions });
         let key: Parsed<K::Value> = seed.deserialize(BorrowedStrDeserializer::new(name));
         key.map(Some).map_err(|error| error.with_path_prefix(name))
     }
@@ -318,8 +331,12 @@ impl<'de> VariantAccess<'de> for Choice<'de> {
     type Error = FieldError;
 
     fn unit_variant(self) -> Parsed<()> {
-        let nothing = self.content.value.is_null();
-        if nothing { Ok(()) } else { Err(self.content.mismatch("left out").with_path_prefix(self.path)) }
+        let has_no_content = self.content.value.is_null();
+        if has_no_content {
+            Ok(())
+        } else {
+            Err(self.content.mismatch("left out").with_path_prefix(self.path))
+        }
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Parsed<T::Value> {
@@ -335,8 +352,9 @@ impl<'de> VariantAccess<'de> for Choice<'de> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Parsed<V::Value> {
+        let unused_name = "";
         self.content
-            .deserialize_struct("", fields, visitor)
+            .deserialize_struct(unused_name, fields, visitor)
             .map_err(|error| error.with_path_prefix(self.path))
     }
 }

@@ -26,7 +26,7 @@ use crate::resources::controller::{Controller, set_statuses, status_update};
 use crate::resources::document::spec_of;
 
 /// A round deletes for this long at most, and leaves the rest to the next one.
-const DELETING_MAX: Duration = Duration::from_secs(3);
+const DELETING_TIME_MAX: Duration = Duration::from_secs(3);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of versions that a status names.
 const NAMED_MAX: usize = 12;
@@ -37,9 +37,9 @@ pub(crate) struct RetentionController {
     readiness: watch::Receiver<Arc<ReadinessView>>,
 }
 
-enum Next {
+enum NextStep {
     Delete(ModelName, Ordinal),
-    /// Nothing is to be deleted. Contains the status.
+    /// Nothing is to be deleted. Contains the resource's new status, as JSON.
     Done(String),
 }
 
@@ -59,6 +59,7 @@ impl RetentionController {
         (health.is_confirmed && health.healthy.iter().all(|node| view.node(*node).is_some())).then_some(view)
     }
 
+    /// Returns whether the version was deleted.
     async fn delete(&self, model: ModelName, ordinal: Ordinal) -> bool {
         let command = ModelCommand::DeleteVersion { model, version: VersionRef::Ordinal(ordinal) };
         let principal = Principal::node(self.consensus.node_id());
@@ -75,7 +76,7 @@ impl Controller for RetentionController {
     const INTERVAL: Duration = Duration::from_secs(10);
 
     async fn reconcile(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
-        // A new leader may not have applied the job that pins a version yet.
+        // Catch up with the Raft log first. A new leader may not yet know of a job that needs an old version.
         if all_of::<VersionRetention>(state).next().is_none()
             || self.consensus.linearize(PROPOSE_TIMEOUT).await.is_err()
         {
@@ -83,9 +84,11 @@ impl Controller for RetentionController {
         }
         let started = Instant::now();
         let mut statuses = Vec::new();
+        // `uses` lists the versions that jobs and automations need. It is rebuilt only when the resources change.
         let mut scanned_state = Arc::clone(state);
         let mut uses = Uses::from_state(state);
         for key in Vec::from_iter(all_of::<VersionRetention>(state).map(|resource| &resource.key)) {
+            // Delete this model's versions one at a time, until none is left to delete, one fails or the time is up.
             while let Some(view) = self.complete_view() {
                 // Each deletion is decided on the newest state.
                 let state = self.consensus.applied().state;
@@ -94,13 +97,13 @@ impl Controller for RetentionController {
                     uses = Uses::from_state(&state);
                 }
                 let Some(resource) = state.resources.get(key) else { break };
-                match next(&state, resource, &uses, &view) {
-                    Next::Delete(model, ordinal) => {
-                        if started.elapsed() < DELETING_MAX && self.delete(model, ordinal).await {
+                match next_step(&state, resource, &uses, &view) {
+                    NextStep::Delete(model, ordinal) => {
+                        if started.elapsed() < DELETING_TIME_MAX && self.delete(model, ordinal).await {
                             continue;
                         }
                     }
-                    Next::Done(status) => statuses.extend(status_update(resource, status)),
+                    NextStep::Done(status) => statuses.extend(status_update(resource, status)),
                 }
                 break;
             }
@@ -109,24 +112,29 @@ impl Controller for RetentionController {
     }
 }
 
-fn next(state: &State, resource: &Resource, uses: &Uses, view: &ReadinessView) -> Next {
+/// Chooses the oldest version that may be deleted. If there is none, lists why the old versions stay.
+fn next_step(state: &State, resource: &Resource, uses: &Uses, view: &ReadinessView) -> NextStep {
     let model = state.models.get(resource.key.name.as_str());
     let Some((model, rule)) = model.zip(spec_of::<VersionRetention>(resource)) else {
-        return Next::Done(json!({ "state": "waiting", "reason": "there is no such model" }).to_string());
+        return NextStep::Done(json!({ "state": "waiting", "reason": "there is no such model" }).to_string());
     };
+    // The versions that the cluster intends to load count as loaded too.
     let wanted = wanted_versions(state, model, view);
     let is_loaded = |ordinal| {
         let id = VersionId { model_id: model.id, ordinal };
         wanted.contains(&ordinal) || view.nodes().any(|node| view.has(node, id) || view.is_loading(node, id))
     };
     let mut reasons = Vec::new();
-    for (version, need) in old_versions(state, model, &rule, uses, is_loaded) {
-        let Some(need) = need else { return Next::Delete(model.name.clone(), version.ordinal) };
-        reasons.push(format!("{} is {:.200}", version.label, need.to_string()));
+    for (version, keep_reason) in old_versions(state, model, &rule, uses, is_loaded) {
+        let Some(keep_reason) = keep_reason else {
+            return NextStep::Delete(model.name.clone(), version.ordinal);
+        };
+        // The reason is cut to 200 characters, to keep the status small.
+        reasons.push(format!("{} is {:.200}", version.label, keep_reason.to_string()));
     }
     if reasons.len() > NAMED_MAX {
         let more = reasons.split_off(NAMED_MAX).len();
         reasons.push(format!("and {more} more stay"));
     }
-    Next::Done(json!({ "state": "ready", "reason": reasons.join("; ") }).to_string())
+    NextStep::Done(json!({ "state": "ready", "reason": reasons.join("; ") }).to_string())
 }

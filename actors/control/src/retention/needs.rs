@@ -1,4 +1,4 @@
-//! Decides which old versions of a model are still needed. Pure.
+//! Decides which old versions of a model are still needed, and so must not be deleted by `keepVersions`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +25,7 @@ pub(super) enum KeepReason {
     Manifest,
     /// The version is loaded or about to be, for example because callers request it by name.
     Loaded,
-    /// Without it, requests that still send this field would be refused.
+    /// No other version has this input. If the version were deleted, requests that still send it would be refused.
     Field(String),
 }
 
@@ -67,7 +67,7 @@ impl Uses {
             else {
                 continue;
             };
-            // Without the version of its newest run, an automation would push that one again.
+            // If the version that an automation pushed last were deleted, the automation would push it again.
             let runs = automations::run::runs_of(resource);
             let newest = runs.iter().rev().find_map(|record| record.run.version.parse().ok());
             uses.add(
@@ -84,8 +84,8 @@ impl Uses {
     }
 }
 
-/// Returns the versions before the newest ones that always stay, the oldest first. Those without a reason may go,
-/// but only one at a time, because a deletion can change the reasons of the others.
+/// Returns all versions except the newest `rule.keep`, the oldest first, each with the reason to keep it. A version
+/// without a reason may be deleted, but only one at a time, because a deletion can change the reasons of the others.
 pub(super) fn old_versions<'a>(
     state: &'a State,
     model: &'a Model,
@@ -96,13 +96,14 @@ pub(super) fn old_versions<'a>(
     let route = state.routes.get(model.name.as_str());
     let finished_rollouts = state.rollouts.for_model(model.name.as_str()).filter(|rollout| rollout.is_over());
     let last_rollout = finished_rollouts.max_by_key(|rollout| rollout.started_at);
-    let target = state.rollback_target(model).map(|target| target.ordinal);
+    let rollback_target = state.rollback_target(model).map(|version| version.ordinal);
     let keep_reason = move |version: &Version| {
         let ordinal = version.ordinal;
         let label = &version.label;
         if route.is_some_and(|route| route.names(ordinal)) {
             return Some(KeepReason::Route);
         }
+        // The rollout that controls the route needs its own versions, and those that had traffic `before` it.
         if let Some(rollout) = state.rollouts.owner_of(&model.name)
             && (rollout.versions().contains(&ordinal)
                 || rollout.before.iter().any(|(routed, _)| *routed == ordinal))
@@ -111,15 +112,17 @@ pub(super) fn old_versions<'a>(
         }
         let is_before_last_rollout =
             last_rollout.is_some_and(|last| last.before.iter().any(|(routed, _)| *routed == ordinal));
-        if is_before_last_rollout || target == Some(ordinal) {
+        if is_before_last_rollout || rollback_target == Some(ordinal) {
             return Some(KeepReason::Rollback);
         }
-        let is_this = |used: &VersionRef| model.version(used).is_some_and(|used| used.ordinal == ordinal);
+        let refers_to_version =
+            |used: &VersionRef| model.version(used).is_some_and(|used| used.ordinal == ordinal);
         if let Some((_, keep_reason)) =
-            uses.0.get(model.name.as_str()).into_iter().flatten().find(|(used, _)| is_this(used))
+            uses.0.get(model.name.as_str()).into_iter().flatten().find(|(used, _)| refers_to_version(used))
         {
             return Some(keep_reason.clone());
         }
+        // The model's manifest can name a version in its `versions` (`rule.listed`), or in the route that it declares.
         let declared = route.and_then(|route| route.declared.as_ref());
         let has_label = |(declared, _): &(VersionLabel, _)| declared == label;
         if rule.listed.iter().any(|listed| listed == label.as_str())
@@ -137,11 +140,13 @@ pub(super) fn old_versions<'a>(
     old.map(move |version| (version, keep_reason(version)))
 }
 
-/// Returns the unused fields that the model would no longer know without this version, and the required fields.
+/// Returns two lists of field names. The first has the inputs that no version with traffic uses, and that would become
+/// unknown if this version were deleted. The second has the fields that requests are currently required to send.
 pub fn fields_lost(state: &State, model: &Model, ordinal: Ordinal) -> (Vec<String>, Vec<String>) {
     let remaining = Model { versions: model.versions.without(&ordinal), ..model.clone() };
-    let before = RequestSchema::from_state(state, model, None);
-    let after = RequestSchema::from_state(state, &remaining, None);
+    let pinned_version = None;
+    let before = RequestSchema::from_state(state, model, pinned_version);
+    let after = RequestSchema::from_state(state, &remaining, pinned_version);
     let lost =
         before.fields.iter().filter(|field| field.is_input() && !field.is_used && !after.knows(&field.name));
     let required = before.fields.iter().filter(|field| field.presence == Presence::Required);

@@ -1,7 +1,9 @@
 //! Running rollouts that wait for a user to approve a stage or to promote the winner of an A/B test.
 //!
-//! Only the leader knows these rollouts, because that depends on the counts of all nodes, and it lists them
-//! in its node report. The Raft log has no event for them. Their notification therefore belongs to the event
+//! Whether a rollout waits depends on the traffic statistics of all nodes, which only the leader has. The leader lists
+//! the waiting rollouts in its node report.
+//!
+//! The Raft log has no event for the start of the wait. The notification about it therefore belongs to the event
 //! that began the stage, and is deferred until the leader reports the rollout. Like any notification that is
 //! still unsent, it survives restarts and changes of the leader.
 
@@ -28,11 +30,12 @@ pub(crate) type AwaitingApproval<'a> = BTreeMap<&'a str, &'a WaitingRollout>;
 
 /// The entry for the leader's report; `None` if the rollout does not wait for a user.
 pub(super) fn to_report(rollout: &Rollout, plan: &RolloutPlan) -> Option<WaitingRollout> {
-    let (reason, has_winner, has_obstacle) = match plan.needs_person.clone()? {
-        ManualAction::Approval(reason) => (reason, false, false),
-        ManualAction::Winner(reason) => (reason, true, false),
-        ManualAction::Obstacle(reason) => (reason, false, true),
-    };
+    let action = plan.needs_person.clone()?;
+    let has_winner = matches!(action, ManualAction::Winner(_));
+    // An obstacle is a problem that keeps a quality gate from deciding.
+    let has_obstacle = matches!(action, ManualAction::Obstacle(_));
+    let (ManualAction::Approval(reason) | ManualAction::Winner(reason) | ManualAction::Obstacle(reason)) =
+        action;
     let name = rollout.name.to_string();
     let revision = rollout.revision.get();
     Some(WaitingRollout { name, revision, why: reason, has_winner, has_obstacle })
@@ -58,8 +61,8 @@ pub(crate) struct DeferredNotice {
     stage: u32,
 }
 
-/// Returns the deferred notifications for events that begin a stage which a user has to end. These events
-/// cause no other notifications, so all notification indexes of their log entries are free.
+/// Returns the deferred notifications for events that begin a stage which a user has to end. A notification's id
+/// is its log index and a position. The positions can start at 0, because these events cause no other notifications.
 pub(crate) async fn deferred_by(
     records: &[HistoryRecord],
     state: &State,
@@ -101,14 +104,17 @@ pub(crate) fn take_due(
 ) -> Vec<Notification> {
     let mut due = Vec::new();
     deferred.retain(|notice| {
+        // `state` does not include the start of this stage yet, so keep the notice for later.
         if applied.get() < notice.id.index {
             return true;
         }
         let Some(rollout) = state.rollouts.get(notice.rollout.as_str()) else { return false };
+        // A rollout that started after the notice's event is a new one with the same name.
         let is_same_stage = rollout.started_at.get() <= notice.id.index && rollout.stage == notice.stage;
         if !is_same_stage || rollout.approved || rollout.is_over() {
             return false;
         }
+        // Keep the notice while there is nothing for a user to approve or promote yet.
         let Some(waiting) = waiting.get(notice.rollout.as_str()).filter(|it| !it.has_obstacle) else {
             return true;
         };

@@ -1,5 +1,8 @@
 //! Evaluates a bandit once: estimates the mean reward of each arm, and decides which weights would be published and
-//! whether there is a winner. Pure. A slice is a time interval in which rewards are summed.
+//! whether there is a winner. It changes no state.
+//!
+//! A slice is a time interval in which rewards are summed; the statistics library calls it a batch. To publish weights
+//! means to apply them to the model's route. Shares and decimals are stored in millionths, hence the divisions by 1e6.
 
 use std::collections::BTreeMap;
 
@@ -19,11 +22,11 @@ use super::reward_scale::{initial_prior, oriented, unoriented};
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct BanditAnalysis {
-    /// Version and estimate of each arm, in the order of the plan.
+    /// Version and estimate of each arm, in the order of the rollout's spec.
     pub arms: Vec<(Ordinal, ArmEstimate)>,
     /// Weights that follow from the estimates.
     pub weights: Weights,
-    /// Whether the weights differ enough from those in force.
+    /// Whether the weights differ enough from the current ones to be published.
     pub is_material: bool,
     /// The arm that has won, if there is one.
     pub winner: Option<Ordinal>,
@@ -39,27 +42,31 @@ pub fn analyze(
     measures: &Measures,
     now: LogTime,
 ) -> Result<BanditAnalysis, BanditError> {
-    let nothing = ArmRewards::default();
+    // Collect the rewards of each arm, and of all arms together. If lower rewards are better, `oriented` flips them so
+    // that higher is always better, and `unoriented` below converts the estimates back.
+    let no_rewards = ArmRewards::default();
     let mut rewards: BTreeMap<ArmId, ArmRewards> = BTreeMap::new();
     let mut pooled = Moments::default();
-    for (id, arm) in ids(bandit) {
-        let own = oriented(&bandit.reward, measures.slices.get(&arm).unwrap_or(&nothing))?;
-        for (_, moments) in own.batches() {
+    for (id, arm) in arm_ids(bandit) {
+        let arm_rewards = oriented(&bandit.reward, measures.slices.get(&arm).unwrap_or(&no_rewards))?;
+        for (_, moments) in arm_rewards.batches() {
             pooled.merge(moments)?;
         }
-        rewards.insert(id, own);
+        rewards.insert(id, arm_rewards);
     }
     let policy = policy_of(rollout, bandit, &pooled)?;
     let takes_part =
         |arm| version_of(bandit, arm).is_some_and(|version| !rollout.quarantined.contains(&version));
+    // This only computes the estimates and the new weights.
     let publication = policy.publish(&rewards, takes_part, BatchNumber(rollout.slice_of(now).into()))?;
 
     let (winner, waiting) = match bandit.stop {
         None => (None, Vec::new()),
         Some(stop) => {
             let probability_min = f64::from(stop.probability_best.get()) / 1e6;
-            let loss = stop.expected_loss.map_or(f64::MAX, |loss| loss.0 as f64 / 1e6);
-            match StopCriteria::new(probability_min, loss, stop.min_rewards)?.evaluate_stop(&publication) {
+            let loss_max = stop.expected_loss.map_or(f64::MAX, |loss| loss.0 as f64 / 1e6);
+            match StopCriteria::new(probability_min, loss_max, stop.min_rewards)?.evaluate_stop(&publication)
+            {
                 StopVerdict::Winner(winner) => {
                     // The winner must also lead each rival within the same periods, because rewards may change over
                     // time.
@@ -80,11 +87,12 @@ pub fn analyze(
             }
         }
     };
+    // Collect the current and the new weights, to decide whether the change is worth publishing.
     let in_force = weights_in_force(rollout);
     let old: Vec<(ArmId, u32)> =
-        ids(bandit).map(|(id, version)| (id, in_force.get(&version).copied().unwrap_or(0))).collect();
+        arm_ids(bandit).map(|(id, version)| (id, in_force.get(&version).copied().unwrap_or(0))).collect();
     let new: Vec<(ArmId, u32)> = publication.probabilities_ppm().collect();
-    let estimates = ids(bandit).map(|(_, version)| version).zip(publication.arms);
+    let estimates = arm_ids(bandit).map(|(_, version)| version).zip(publication.arms);
     let arms: Vec<(Ordinal, ArmEstimate)> = estimates
         .map(|(version, estimate)| {
             let posterior_mean = unoriented(&bandit.reward, estimate.posterior_mean);
@@ -101,7 +109,8 @@ pub fn analyze(
     })
 }
 
-/// The oldest slice whose rewards count. With the `halfLife` option, earlier rewards have almost no weight.
+/// The oldest slice whose rewards count. With the `halfLife` option, rewards that are more than four half-lives old are
+/// ignored, because they have little weight left. Without it, all slices count.
 fn first_counted_slice(rollout: &Rollout, bandit: &Bandit, now: LogTime) -> BatchNumber {
     const HALF_LIVES: u64 = 4;
     let slices = bandit
@@ -110,8 +119,8 @@ fn first_counted_slice(rollout: &Rollout, bandit: &Bandit, now: LogTime) -> Batc
     BatchNumber(u64::from(rollout.slice_of(now)).saturating_sub(slices))
 }
 
-/// Arms by their index in the plan.
-fn ids(bandit: &Bandit) -> impl Iterator<Item = (ArmId, Ordinal)> {
+/// The id and the version of each arm. The id is the arm's index in the rollout's spec.
+fn arm_ids(bandit: &Bandit) -> impl Iterator<Item = (ArmId, Ordinal)> {
     (0..).map(ArmId).zip(bandit.arms.iter().map(|arm| arm.version))
 }
 
@@ -133,13 +142,15 @@ fn weights(arms: &[(Ordinal, ArmEstimate)]) -> Weights {
 
 fn policy_of(rollout: &Rollout, bandit: &Bandit, pooled: &Moments) -> Result<Policy, BanditError> {
     let share = |parts: PartsPerMillion| f64::from(parts.get()) / 1e6;
+    // `model` is the prior distribution of the rewards, and `width` scales UCB1's confidence bound to them.
     let InitialPrior { model, width } = initial_prior(&bandit.reward, pooled);
     let explore = match bandit.policy {
         BanditPolicy::EpsilonGreedy { epsilon, half_after: 0 } => {
             Explore::EpsilonGreedy(Epsilon::constant(share(epsilon))?)
         }
         BanditPolicy::EpsilonGreedy { epsilon, half_after } => {
-            Explore::EpsilonGreedy(Epsilon::decaying(share(epsilon), 0.0, half_after as f64)?)
+            let epsilon_min = 0.0;
+            Explore::EpsilonGreedy(Epsilon::decaying(share(epsilon), epsilon_min, half_after as f64)?)
         }
         BanditPolicy::Ucb1 => Explore::Ucb1 { alpha: width },
         BanditPolicy::Thompson => Explore::Thompson,
@@ -149,7 +160,8 @@ fn policy_of(rollout: &Rollout, bandit: &Bandit, pooled: &Moments) -> Result<Pol
         None => Discount::NONE,
         Some(half_life) => Discount::half_life(half_life.0 as f64 / rollout.slice().0.max(1) as f64)?,
     };
-    Policy::new(explore, model, discount, Bounds::new(share(bandit.floor), 1.0)?)
+    let weight_max = 1.0;
+    Policy::new(explore, model, discount, Bounds::new(share(bandit.floor), weight_max)?)
 }
 
 #[cfg(test)]

@@ -2,6 +2,9 @@
 //! are made in [`super::plan`]; the controller passes the counts of all nodes there, and proposes the
 //! commands.
 //!
+//! The counts are the traffic statistics that nodes report, such as requests and errors for each version. A pass
+//! evaluates all rollouts that are due. A gate is a condition that the new version must meet.
+//!
 //! Each command names the revision that was evaluated. So a step happens only once, whichever node leads and
 //! whenever a leader dies.
 
@@ -46,7 +49,7 @@ const PROPOSALS_MAX: usize = 16;
 /// Longest pause between two passes, as a safety net and to notice missing nodes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest pause between two passes.
-const PAUSE: Duration = Duration::from_millis(20);
+const PASS_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// A live node counts as unreported if it has not reported for this many of its intervals.
 const REPORTS_MISSED_MAX: u32 = 5;
 
@@ -58,9 +61,11 @@ pub struct RolloutController {
     reports: Arc<NodeReports>,
     report_timeout: Duration,
     shared: Mutex<SharedState>,
-    /// A copy for this node's reports, which must not wait for the lock of `shared` during a long pass.
+    /// The rollouts that wait for a user. They are copied out of `shared`, so that this node's reports need not wait
+    /// for that lock during a long pass.
     waiting: Arc<Mutex<Vec<WaitingRollout>>>,
     pub(super) gate_store: Arc<GateHistoryStore>,
+    /// The progress of the quality gates that have not decided yet.
     pub(super) quality: Mutex<ProgressByRun>,
     metrics: Arc<RolloutMetrics>,
 }
@@ -69,7 +74,9 @@ pub struct RolloutController {
 /// locks could be taken in different orders and cause a deadlock.
 #[derive(Debug, Default)]
 struct SharedState {
+    /// When each rollout is evaluated next, and what its last evaluation found.
     rounds: Rounds,
+    /// Tracks the versions that nodes should have loaded but do not.
     presence: MissingVersions,
 }
 
@@ -110,21 +117,23 @@ impl RolloutController {
     pub async fn run(self: Arc<Self>) {
         let mut status = self.consensus.watch_status();
         let mut applied = self.consensus.watch_applied();
-        let mut published: Option<Instant> = None;
+        let mut metrics_updated_at: Option<Instant> = None;
         let mut has_caught_up = false;
         loop {
-            if published.is_none_or(|published| published.elapsed() >= POLL_INTERVAL) {
+            if metrics_updated_at
+                .is_none_or(|metrics_updated_at| metrics_updated_at.elapsed() >= POLL_INTERVAL)
+            {
                 self.metrics.observe(&self.consensus.applied().state, &self.reports.traffic.own_ledger());
-                published = Some(Instant::now());
+                metrics_updated_at = Some(Instant::now());
             }
             let leads = status.borrow_and_update().is_leader;
-            // A new leader may not have applied the end of a rollout yet. Evaluating it, without any counts,
-            // would replace the verdicts that it finished with.
+            // A new leader first catches up with the Raft log. Otherwise it might evaluate a rollout that has already
+            // ended, and overwrite the final verdicts of its gates with ones that are based on no counts.
             has_caught_up =
                 leads && (has_caught_up || self.consensus.linearize(PROPOSE_TIMEOUT).await.is_ok());
             applied.mark_unchanged();
             let wait = if has_caught_up { self.pass().await } else { self.stand_by() };
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(PASS_PAUSE_MIN).await;
             tokio::select! {
                 changed = status.changed() => if changed.is_err() { return },
                 changed = applied.changed(), if leads => if changed.is_err() { return },
@@ -217,6 +226,7 @@ impl RolloutController {
         use_view(&view, rounds)
     }
 
+    /// The feature stores that are failing, by the name of their lookup, each with the reason.
     fn failing_lookups(&self, state: &State, live: &BTreeSet<NodeId>) -> BTreeMap<String, String> {
         let is_needed = state.rollouts.active().next().is_some() && all_of::<Lookup>(state).next().is_some();
         let reports = if is_needed { self.reports.latest(self.report_timeout) } else { Vec::new() };
@@ -231,16 +241,21 @@ impl RolloutController {
 
     /// Healthy members whose last report is too old.
     fn unreported(&self, state: &State, healthy: &BTreeSet<NodeId>) -> Vec<NodeId> {
-        let is_unreachable = |node: &&NodeId| {
+        let is_unreported = |node: &&NodeId| {
             state.members.get(**node).is_some() && !self.reports.reported_within(**node, self.report_timeout)
         };
-        healthy.iter().filter(is_unreachable).copied().collect()
+        healthy.iter().filter(is_unreported).copied().collect()
     }
 
     /// Returns the counts of all nodes for some models, and the nodes that reported them; `None` if this node
     /// does not lead.
     fn traffic(&self, wanted: impl Fn(u64) -> bool) -> Option<(Traffic, Vec<NodeId>)> {
-        let counts = self.reports.refresh().then(|| self.reports.traffic.counts_of(wanted))?;
+        let is_leader = self.reports.refresh();
+        if !is_leader {
+            return None;
+        }
+        let counts = self.reports.traffic.counts_of(wanted);
+        // Copies are the requests that were mirrored to a shadow version.
         let copies = counts.shadows.iter().map(|(key, cell)| (*key, CopyCounts::from(cell))).collect();
         let traffic =
             Traffic { requests: counts.requests, copies, exposures: counts.exposures, drops: counts.drops };
@@ -262,7 +277,7 @@ impl RolloutController {
         let command = Command::Rollout(command);
         let outcome = match self.consensus.propose(&principal, request_id, command, PROPOSE_TIMEOUT).await {
             Ok(_) => "taken",
-            // The rollout was changed in the meantime, or log time has not come far enough. The next
+            // The rollout was changed in the meantime, or the step is not due yet on the Raft log's clock. The next
             // evaluation decides again.
             Err(ProposeError::Rejected(reason)) => {
                 tracing::info!(%reason, "the step was not taken");
@@ -287,6 +302,7 @@ impl RolloutController {
         let evaluated = self.with_view(&state, &traffic, at, |view, rounds| rounds.preview(view, rollout))?;
         let PlannedRollout { rollout, measures, plan } = evaluated;
         let mut report = describe(&rollout, model, &measures, &plan, reported_by);
+        // For a finished rollout, show the stored results of its gates.
         if rollout.is_over() {
             self.gate_store.restore(&mut report);
         }
@@ -310,18 +326,19 @@ impl RolloutController {
             return Err(DryRunError::NotLeading);
         }
         let applied = self.consensus.applied();
-        // The last log entry may be old, and its time with it.
+        // Use the current time on the Raft log's clock, because the last entry may have been written long ago.
         let now = self.consensus.log_time_now();
         let (state, changed) =
             state_if_started(&applied, now, name, spec, again).map_err(DryRunError::Refused)?;
-        let state_if_started = state.rollouts.get(name.as_str());
+        let rollout = state.rollouts.get(name.as_str());
         let model = state.models.get(spec.model.as_str());
         let refused = || DryRunError::Refused(Rejection::UnknownModel(spec.model.clone()));
-        let (rollout, model) = state_if_started.zip(model).ok_or_else(refused)?;
+        let (rollout, model) = rollout.zip(model).ok_or_else(refused)?;
         let (traffic, _) = self.traffic(|model_id| model_id == model.id).ok_or(DryRunError::NotLeading)?;
+        // Treat all past traffic as part of the current stage, including requests that named their version directly.
         let traffic = traffic.as_if_in_stage(self.reports.traffic.directed_to(model.id), model.id, rollout);
         let at = Instant::now();
-        // Gates need the same verdict twice in a row, and would get it with the same counts.
+        // A gate takes effect only after the same verdict twice in a row, so the same counts are evaluated twice.
         let evaluated = self.with_view(&state, &traffic, at, |view, _| {
             let first = view.evaluate(rollout, &PlanMemory::default())?;
             view.evaluate(rollout, &first.plan.memory)
@@ -351,8 +368,8 @@ fn step_of(command: &RolloutCommand) -> (&'static str, Option<&StepHeader>) {
     }
 }
 
-/// Returns the state as if the rollout had begun `now`, and whether that changes anything. A start loads
-/// versions that are retired; here they are taken to be loaded.
+/// Returns the state as if the rollout had begun `now`, and whether that changes anything. A real start first loads
+/// any retired version that it needs. This simulation marks such versions as ready at once.
 fn state_if_started(
     applied: &AppliedState,
     now: LogTime,

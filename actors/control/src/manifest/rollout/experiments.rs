@@ -1,4 +1,8 @@
 //! Parses the rollout strategies with several arms, `abTest` and `bandit`, from manifests, and fills in their defaults.
+//!
+//! An arm is one of the versions that are compared. A `…Form` type holds the fields as users write them. In an enum,
+//! the variant `Object` is chosen for a YAML mapping, and `Otherwise` for any other value. `at(field, result)` adds the
+//! field's name to the path of an error, so an error with an empty path is about that field itself.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +24,9 @@ use super::rewards::{GuardrailForm, RewardForm, guardrail, reward};
 use crate::duration::ManifestDuration;
 use crate::resources::FieldError;
 use crate::resources::aliases::with_aliases;
+
+const DEFAULT_MIN_REWARDS: u64 = 100;
+const DEFAULT_MAX_DURATION: Millis = Millis::from_secs(14 * 24 * 3_600);
 
 /// The weights are fixed, and the better arm wins.
 #[derive(Debug, Deserialize, JsonSchema)]
@@ -152,8 +159,8 @@ impl AbTest {
             correction: self.correction.map_or(Correction::Holm, |word| word.0),
             decide_automatically: self.decide != Some(Decide::Manual),
             enrolment: portion_or_all(self.enrolment),
-            min_rewards: self.min_rewards.map_or(100, |count| count.0),
-            max_duration: self.max_duration.map_or(Millis(14 * 86_400_000), millis),
+            min_rewards: self.min_rewards.map_or(DEFAULT_MIN_REWARDS, |count| count.0),
+            max_duration: self.max_duration.map_or(DEFAULT_MAX_DURATION, millis),
             guardrails: at("guardrails", each(self.guardrails, guardrail))?,
         }))
     }
@@ -177,16 +184,16 @@ impl BanditForm {
 
 impl From<Policy> for BanditPolicy {
     fn from(form: Policy) -> Self {
-        let or =
+        let or_percent =
             |value: Option<Probability>, default| value.map_or_else(|| percent(default), |value| value.0);
         match form {
             Policy::Thompson {} => Self::Thompson,
             Policy::EpsilonGreedy { epsilon, half_after } => Self::EpsilonGreedy {
-                epsilon: or(epsilon, 10),
+                epsilon: or_percent(epsilon, 10),
                 half_after: half_after.map_or(1_000, |count| count.0),
             },
             Policy::Ucb1 {} => Self::Ucb1,
-            Policy::TopTwoThompson { leader } => Self::TopTwoThompson { leader: or(leader, 50) },
+            Policy::TopTwoThompson { leader } => Self::TopTwoThompson { leader: or_percent(leader, 50) },
         }
     }
 }
@@ -195,7 +202,8 @@ impl Stop {
     fn rule(self, reward: &Reward) -> StopRule {
         StopRule {
             probability_best: self.probability_best.map_or_else(|| percent(95), |probability| probability.0),
-            min_rewards: self.min_rewards.map_or(100, |count| count.0),
+            min_rewards: self.min_rewards.map_or(DEFAULT_MIN_REWARDS, |count| count.0),
+            // The default is a thousandth of the reward's range. An unbounded reward has no default.
             expected_loss: self.expected_loss.map(|loss| loss.0).or_else(|| reward.negligible()),
         }
     }
@@ -211,6 +219,7 @@ impl Arms {
 }
 
 fn weighted_arm((version, weight): (String, Portion)) -> Parsed<Arm<VersionChoice>> {
+    // The key is parsed twice: as the arm's name, and as a reference to the version.
     let name = at(&version, parse(&version))?;
     let version_ref = at(&version, parse(&version))?;
     Ok(Arm { name, version: Some(version_ref), weight: weight.0 })
@@ -242,7 +251,8 @@ fn listed_arm(form: ListedArm) -> Parsed<Arm<VersionChoice>> {
     Ok(Arm { name, version: Some(at("version", parse(&version))?), weight })
 }
 
-/// The first arms get the remainder of the division.
+/// Gives the arms equal weights that add up to 100%. The first arms each get one millionth of the traffic more if the
+/// division leaves a remainder.
 fn share_evenly(arms: &mut [Arm<VersionChoice>]) {
     let count = u32::try_from(arms.len()).unwrap_or(u32::MAX).max(1);
     let total = PartsPerMillion::ALL.get();

@@ -1,4 +1,7 @@
 //! Parses the `gates` field of rollout manifests: the conditions that a candidate version must meet.
+//!
+//! The candidate is the new version, which is compared with the stable one. A form holds a gate's fields as users write
+//! them, such as `errorRate: { max: 1% }`. `alpha` is the significance level of the gate's statistical test.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -8,6 +11,12 @@ use starling_domain::rollouts::quality::GateMetric;
 use starling_domain::rollouts::spec::{GATE_WINDOW, Gate, GateTest};
 
 use super::super::values::{Count, Decimal, Keyword, Portion, Probability, Text, Window, Words};
+
+/// 5%, in parts per million.
+const DEFAULT_ALPHA_PPM: u32 = 50_000;
+const PPM_PER_PERCENT: u32 = 10_000;
+const DEFAULT_MIN_SAMPLES: u64 = 100;
+const DEFAULT_MIN_LABELS: Count = Count(1_000);
 
 /// A condition on the candidate.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
@@ -29,8 +38,9 @@ pub enum GateForm {
     Quality(#[schemars(with = "NotWorse")] QualityGate),
 }
 
-/// Declares the fields of gates that differ in their limit only.
-macro_rules! gate {
+/// Declares a struct with one field for the gate's limit, and the settings that all windowed gates share. For example,
+/// `gate_form! { AtMost, max: Portion }` declares the struct `AtMost`, whose limit is the percentage `max`.
+macro_rules! gate_form {
     ($name:ident, $(#[$doc:meta])* $limit:ident: $value:ty) => {
         #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
         #[serde(deny_unknown_fields, rename_all = "camelCase")]
@@ -48,15 +58,15 @@ macro_rules! gate {
         impl $name {
             fn gate(self, test: GateTest) -> Gate {
                 let window = self.window.map_or(GATE_WINDOW, |window| window.0);
-                Gate { window, ..gate(test, self.min_samples, self.alpha) }
+                Gate { window, ..gate_with_defaults(test, self.min_samples, self.alpha) }
             }
         }
     };
 }
 
-gate! { AtMost, max: Portion }
-gate! { AtLeast, min: Portion }
-gate! {
+gate_form! { AtMost, max: Portion }
+gate_form! { AtLeast, min: Portion }
+gate_form! {
     Ratio,
     /// Such as 1.2: a fifth slower than the stable version.
     max_ratio: Decimal
@@ -125,18 +135,18 @@ pub fn gates(forms: Option<Vec<GateForm>>) -> Vec<Gate> {
 }
 
 pub fn alpha_or_default(alpha: Option<Probability>) -> PartsPerMillion {
-    alpha.map_or_else(|| PartsPerMillion::new(50_000).unwrap_or_default(), |alpha| alpha.0)
+    alpha.map_or_else(|| PartsPerMillion::new(DEFAULT_ALPHA_PPM).unwrap_or_default(), |alpha| alpha.0)
 }
 
-fn gate(test: GateTest, min_samples: Option<Count>, alpha: Option<Probability>) -> Gate {
-    let min_samples = min_samples.map_or(100, |count| count.0);
+fn gate_with_defaults(test: GateTest, min_samples: Option<Count>, alpha: Option<Probability>) -> Gate {
+    let min_samples = min_samples.map_or(DEFAULT_MIN_SAMPLES, |count| count.0);
     Gate { test, min_samples, alpha: alpha_or_default(alpha), window: GATE_WINDOW }
 }
 
 impl From<GateForm> for Gate {
     fn from(form: GateForm) -> Self {
         let latency = |percent: u32, ratio: Ratio| {
-            let quantile = PartsPerMillion::new(percent * 10_000).unwrap_or_default();
+            let quantile = PartsPerMillion::new(percent * PPM_PER_PERCENT).unwrap_or_default();
             ratio.gate(GateTest::LatencyRatio { quantile, max_ratio: ratio.max_ratio.0 })
         };
         match form {
@@ -149,10 +159,14 @@ impl From<GateForm> for Gate {
             GateForm::LatencyP95(ratio) => latency(95, ratio),
             GateForm::LatencyP99(ratio) => latency(99, ratio),
             GateForm::Agreement(form) => form.gate(GateTest::Agreement { min: form.min.0 }),
-            GateForm::RewardDifference(form) => {
-                gate(GateTest::RewardDifference { max_drop: form.max_drop.0 }, form.min_samples, form.alpha)
+            GateForm::RewardDifference(form) => gate_with_defaults(
+                GateTest::RewardDifference { max_drop: form.max_drop.0 },
+                form.min_samples,
+                form.alpha,
+            ),
+            GateForm::Quality(form) => {
+                gate_with_defaults(form.test, form.min_labels.or(Some(DEFAULT_MIN_LABELS)), form.alpha)
             }
-            GateForm::Quality(form) => gate(form.test, form.min_labels.or(Some(Count(1_000))), form.alpha),
         }
     }
 }

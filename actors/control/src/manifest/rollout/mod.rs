@@ -1,5 +1,10 @@
 //! Parses `kind: Rollout` manifests, and runs all checks that do not need the cluster. A `…Form` type holds the fields
 //! as users write them. A fence is an atomic traffic switch: a route change takes effect on all nodes or on none.
+//! Its setting, `WhenCutOff`, says what a node does while it has no contact with the cluster.
+//!
+//! In an enum, the variant `Object` is chosen for a YAML mapping, and `Otherwise` for any other value.
+//! `at(field, result)` adds the field's name to the path of an error, so an error with an empty path is about that
+//! field itself.
 
 mod experiments;
 mod gates;
@@ -102,8 +107,8 @@ impl Words for OnInconclusive {
         &[("hold", Self::Hold), ("rollback", Self::Rollback), ("promote", Self::Promote)];
 }
 
-/// `document` is known to have the kind `Rollout`. `written` is the same document, with numbers and booleans as
-/// the strings in the file.
+/// Parses a document of the kind `Rollout`. `written` is the same document, but with numbers and booleans kept as their
+/// original text, so that a version label such as `1.10` is not read as `1.1`.
 pub fn read(document: &Value, written: &Value) -> Parsed<RolloutManifest> {
     let (name, form): (String, RolloutForm) = envelope::read(document, written)?;
     let name = at("metadata.name", parse(&name))?;
@@ -113,7 +118,7 @@ pub fn read(document: &Value, written: &Value) -> Parsed<RolloutManifest> {
     Ok(RolloutManifest { name, spec, fence })
 }
 
-/// Refuses a fence for strategies that do not move the traffic in steps.
+/// Refuses a fence for strategies that do not move the traffic in steps, and refuses `fence: false` for all others.
 fn checked_fence(fence: Fence, plan: &RolloutSpec<VersionChoice>) -> Parsed<WhenCutOff> {
     let problem = match (&plan.strategy, WhenCutOff::from(fence)) {
         (Strategy::Shadow { .. }, _) => "is not for shadow, which changes no weights".to_owned(),
@@ -131,9 +136,10 @@ fn checked_fence(fence: Fence, plan: &RolloutSpec<VersionChoice>) -> Parsed<When
 /// Converts the `spec` of a rollout.
 pub fn plan(form: RolloutForm) -> Parsed<RolloutSpec<VersionChoice>> {
     let to = form.to.map(|to| to.0);
-    let is_named = to.is_some();
+    let has_to = to.is_some();
     let strategy = at("strategy", strategy(form.strategy, to))?;
     let plan = RolloutSpec::new(form.model.0, form.from.map(|from| from.0), strategy);
+    // The fields that the manifest leaves out keep the defaults from `RolloutSpec::new`.
     let plan = RolloutSpec {
         gates: gates(form.gates),
         on_failure: form.on_failure.map_or(plan.on_failure, |word| word.0),
@@ -141,15 +147,17 @@ pub fn plan(form: RolloutForm) -> Parsed<RolloutSpec<VersionChoice>> {
         inconclusive_after: form.inconclusive_after.map_or(plan.inconclusive_after, millis),
         retry_on_stable: form.retry_on_stable.unwrap_or(plan.retry_on_stable),
         interval: form.interval.map_or(plan.interval, millis),
-        webhooks: at("notify", each(form.notify, webhook))?,
+        webhooks: at("notify", each(form.notify, notification_target))?,
         description: form.description.map_or(plan.description, |text| text.0),
         new_inputs: form.new_inputs.into_iter().flatten().map(|name| name.0).collect(),
         ..plan
     };
     let name = plan.strategy_name();
     let problem = match plan.candidate() {
+        // The strategy needs a candidate, but the manifest names none.
         Some(None) => format!("is missing; {name} needs the version that is tried, such as `to: v2`"),
-        None if is_named => format!("is not for {name}, whose versions are its arms"),
+        // The strategy has arms instead of a candidate.
+        None if has_to => format!("is not for {name}, whose versions are its arms"),
         _ => return Ok(plan),
     };
     Err(FieldError::new("to", problem))
@@ -165,8 +173,8 @@ fn strategy(form: StrategyForm, to: VersionChoice) -> Parsed<Strategy<VersionCho
     }
 }
 
-/// Returns the name of a contact, or the address of a webhook.
-fn webhook(form: Notify) -> Parsed<String> {
+/// Returns the name of a contact with the prefix `CONTACT`, or the address of a webhook.
+fn notification_target(form: Notify) -> Parsed<String> {
     match form {
         Notify::Otherwise(Text(name)) => {
             // The text may be the address of a webhook, which is secret, so the error does not repeat it.
@@ -178,7 +186,7 @@ fn webhook(form: Notify) -> Parsed<String> {
             if url.starts_with("http://") || url.starts_with("https://") {
                 return Ok(url);
             }
-            // Anybody who knows the path of a webhook can post there, and the error may end up in a log.
+            // The error shows only the host. It may end up in a log, and anybody who knows the path can post there.
             let host = url.split('/').find(|part| !part.is_empty() && !part.ends_with(':'));
             let problem =
                 format!("is '{}' and must begin with http:// or https://", host.unwrap_or_default());

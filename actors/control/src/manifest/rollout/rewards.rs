@@ -1,5 +1,9 @@
 //! Parses the rewards in rollout manifests: the `metric` and `guardrails` fields of an A/B test, and the `reward` field
 //! of a bandit. A decision is one routed prediction request.
+//!
+//! A reward is written either as a keyword, such as `conversion` (`RewardForm::Otherwise`), or as a mapping, such as
+//! `{ mean: { min: 0, max: 100 } }` (`RewardForm::Object`). The control is the arm that the others are compared with.
+//! An error with an empty path is about the value as a whole, and the caller adds the field's name with `at`.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +32,8 @@ pub enum RewardForm {
     Otherwise(Keyword<RewardKind>),
 }
 
-/// Declares a struct with the fields that describe a reward, after fields of its own.
+/// Declares a struct that has the fields given in braces, followed by the common fields that describe a reward. Its
+/// method `reward` converts those common fields.
 macro_rules! with_reward {
     ($(#[$doc:meta])* $name:ident { $($own:tt)* }) => {
         $(#[$doc])*
@@ -51,7 +56,7 @@ macro_rules! with_reward {
         }
 
         impl $name {
-            /// `default_kind` is the kind if none is named.
+            /// `default_kind` applies if the manifest has neither `conversion` nor `mean`.
             fn reward(&self, default_kind: RewardKind) -> Parsed<Reward> {
                 let kind = match (self.conversion, self.mean) {
                     (None, None) => default_kind,
@@ -90,6 +95,7 @@ with_reward! {
     }
 }
 
+// The empty mapping in `conversion: {}`.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(inline)]
@@ -129,14 +135,15 @@ impl Bounds {
             }
         };
         if floor >= ceiling {
-            let min = floor.0 as f64 / 1e6;
+            let Micro(millionths) = floor;
+            let min = millionths as f64 / 1e6;
             return Err(FieldError::new("max", format!("must be greater than min, which is {min}")));
         }
         Ok(RewardKind::Bounded { floor, ceiling })
     }
 }
 
-/// Converts a reward. If it is absent, it is 0 or 1, where 1 is better.
+/// Converts a reward. The default is a conversion, whose values are 0 or 1, where 1 is better.
 pub fn reward(form: Option<RewardForm>) -> Parsed<Reward> {
     let new_reward = |kind| Reward { kind, higher_is_better: true, labels: Vec::new(), missing: None };
     match form {
