@@ -67,7 +67,7 @@ fn last_and_next(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timesta
     // so that the repeated times are not scheduled again.
     let before_change =
         last_clock_change(now.timestamp()).map(|at| (at - 1.second()).to_zoned(zone.clone()).datetime());
-    let local_time = DateTime::max(now.datetime(), before_change.unwrap_or(now.datetime()));
+    let local_time = DateTime::max(now.datetime(), before_change.unwrap_or_else(|| now.datetime()));
     // The search treats local time as UTC, which has no clock changes. `to_timestamp` converts its results back.
     let Ok(local_time) = local_time.to_zoned(TimeZone::UTC) else { return (None, None) };
     let latest = cron.find_previous_occurrence(&local_time, INCLUSIVE).ok().and_then(to_timestamp);
