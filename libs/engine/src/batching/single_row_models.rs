@@ -231,7 +231,7 @@ mod tests {
         let spec =
             TensorSpec { name: "x".into(), data_type: DataType::Bytes, shape: vec![-1, 2], optional: false };
         let request = CheckedRequest { inputs: vec![input], ..Arc::into_inner(request(&[])).unwrap() };
-        let second = Rows::new(&[spec], &request).unwrap().one(1);
+        let second = Rows::new(&[spec], &request).unwrap().single_row_request(1);
         let InputData::Raw(raw) = &second.inputs[0].data else { panic!("raw is expected") };
         assert_eq!((&second.inputs[0].shape[..], &raw[..]), (&[1, 2][..], &b"\x03\0\0\0ccc\x01\0\0\0d"[..]));
     }
