@@ -103,7 +103,8 @@ pub fn reminders(context: &mut EvaluationContext<'_>, at: WallTime) -> BTreeMap<
     }
     let reminder = |(name, alerts): (String, Vec<_>)| {
         // These reminders belong to no log entry, so both of their log indexes are zero.
-        let (notified_at, index) = (0, LogIndex::default());
+        let notified_at = 0;
+        let index = LogIndex::default();
         let contacts = std::slice::from_ref(&name);
         let message = message(AlertNotice::StillFires, notified_at, contacts, &alerts, index, at);
         (name, message)
