@@ -63,7 +63,7 @@ pub struct SpanQueue {
 }
 
 impl SpanQueue {
-    /// Returns the other end as well. `dropped` counts the spans for which there is no capacity.
+    /// Returns the queue and the exporter's receiver. `dropped` counts the spans for which there is no capacity.
     pub fn new(dropped: IntCounter) -> (Self, mpsc::Receiver<Span>) {
         Self::with_capacity(WAITING_MAX, dropped)
     }
@@ -122,7 +122,7 @@ impl OpenSpan {
         self.queue.begin(self.traceparent(), self.trace_state.clone(), Instant::now(), work)
     }
 
-    /// Names this span as the caller of what follows.
+    /// The `traceparent` header that makes this span the parent of another one.
     pub fn traceparent(&self) -> Traceparent {
         Traceparent { trace_id: self.trace_id, span_id: self.span_id, is_sampled: true }
     }
@@ -181,6 +181,7 @@ impl Drop for OpenSpan {
             trace_state: self.trace_state.take(),
             started: self.started,
             ended: Instant::now(),
+            // `Queue` is only a placeholder, so that the value can be moved out.
             work: std::mem::replace(&mut self.work, SpanWork::Queue),
             routed: self.routed.take(),
             code: self.code.take(),

@@ -136,7 +136,7 @@ pub enum LookupOutcome {
 /// Counts requests while they are served.
 #[derive(Debug, Default)]
 pub struct TrafficRecorder {
-    /// Counts since the last reading.
+    /// Counts of each thread that have not been merged into `ledger` yet.
     fresh: Sharded<HashMap<CellKey, TrafficCell>>,
     ledger: Mutex<Ledger>,
     dropped: AtomicU64,
@@ -184,7 +184,7 @@ impl TrafficCell {
         self.crowded.merge(&other.crowded);
     }
 
-    /// The requests counted since `before`, an earlier reading.
+    /// The requests counted since `before`, an earlier state of this cell.
     #[must_use]
     pub fn without(&self, before: &Self) -> Self {
         Self {
@@ -293,8 +293,8 @@ impl<C: Counts> Ledger<C> {
         }
     }
 
-    /// Removes the cells that nothing needs any more, if they are still as in `confirmed`. A cell must reach the
-    /// leader before it goes, or windows would lack its last requests.
+    /// Removes the cells that nothing needs any more. `confirmed` is the ledger as the leader has received it. A cell
+    /// that has changed since then is kept, or the leader would never learn of its last requests.
     pub fn free(&mut self, confirmed: &Self, in_use: &InUse<'_>) {
         let mut cells = confirmed.cells.iter().peekable();
         while let Some((key, cell)) = cells.next() {
@@ -355,7 +355,8 @@ impl Ledger<TrafficCell> {
 impl TrafficRecorder {
     /// Counts one request. Called once per request, on the node that received it from the client.
     pub fn record(&self, key: CellKey, outcome: RequestOutcome) {
-        self.record_with(key, outcome, LookupOutcome::Complete, false);
+        let is_crowded = false;
+        self.record_with(key, outcome, LookupOutcome::Complete, is_crowded);
     }
 
     fn record_with(&self, key: CellKey, outcome: RequestOutcome, lookups: LookupOutcome, is_crowded: bool) {

@@ -78,8 +78,8 @@ impl ReadinessBoard {
     /// Publishes the report of this node, to the node itself and to all listeners.
     pub fn announce(&self, readiness: NodeReadiness) {
         let changed = self.own.send_if_modified(|own| {
-            // The flag is read under the lock, so that `leave` takes back a report that is announced at the
-            // same time.
+            // `left` is read under the channel's lock. A concurrent `leave` therefore either prevents this report or
+            // overwrites it.
             if self.left.load(Ordering::SeqCst) || **own == readiness {
                 return false;
             }
@@ -98,6 +98,7 @@ impl ReadinessBoard {
         self.record(self.this_node, NodeReadiness::default(), 0);
     }
 
+    /// Stores the report of a node. `in_flight` is the number of requests at a peer, and 0 for this node.
     pub fn record(&self, node_id: NodeId, readiness: NodeReadiness, in_flight: u32) {
         self.view.send_if_modified(|view| replace(view, view.with(node_id, readiness, in_flight)));
     }
@@ -137,8 +138,8 @@ pub async fn follow_peers(board: Arc<ReadinessBoard>, peers: Peers) {
     let mut healthy: BTreeSet<NodeId> = BTreeSet::new();
     loop {
         let were_healthy = std::mem::replace(&mut healthy, health.borrow_and_update().healthy.clone());
-        // The stream of a node that receives nothing keeps arriving. Opening it again takes a round trip, so such
-        // a node stops counting as a holder, and requests that wait for it go elsewhere.
+        // Reopen the stream of each node that has become unhealthy. A node that can send but not receive would keep
+        // its old stream alive, but cannot open a new one. It thus loses its report, and its requests go elsewhere.
         for node_id in were_healthy.difference(&healthy) {
             if listeners.remove(node_id).is_some() {
                 board.forget(*node_id);

@@ -23,7 +23,7 @@ pub struct LoadFailure {
     pub refused: bool,
     /// Differs for each failed load on a node. 0 if no further attempt can be distinguished from this one.
     pub attempt: u64,
-    /// Whether only the memory budget is in the way.
+    /// Whether the load failed only because it would exceed the memory budget.
     pub lacks_memory: bool,
 }
 
@@ -59,8 +59,8 @@ pub struct NodeReadiness {
     pub in_use: OrdSet<VersionId>,
     /// Versions that requests at this node are waiting for.
     pub awaited: OrdSet<VersionId>,
-    /// Versions that this node has no memory for until a request waits for them. Without an idle time, a version stays
-    /// among them while it is loaded again.
+    /// Versions that this node leaves unloaded for lack of memory, until a request waits for them. If the model has no
+    /// idle time, the version stays in this set while it is being loaded again.
     pub displaced: OrdSet<VersionId>,
     /// Whether Python models run with the packages of the node's interpreter, whatever their files ask for.
     pub installs_nothing: bool,
@@ -121,8 +121,8 @@ impl Drop for Outstanding {
 }
 
 impl NodeReadiness {
-    /// Versions that an older report describes differently. The time depends on the size of the change if this
-    /// report was made from a clone of the older one.
+    /// Versions that an older report describes differently. If this report was made from a clone of the older one,
+    /// the comparison is fast, because it skips the data that they share.
     pub fn changed_since(&self, older: &Self) -> BTreeSet<VersionId> {
         let mut changed = BTreeSet::new();
         changed.extend(differences(&older.loaded, &self.loaded).map(|(id, _)| *id));

@@ -1,7 +1,7 @@
-//! On the leader, records in the log whether a version is ready. It is ready when every healthy node on which it
+//! On the leader, records in the Raft log whether a version is ready. It is ready when every healthy node on which it
 //! is placed has loaded it, and failed when the runtime has refused it on all of them. If some nodes have loaded
 //! it and the others refuse it or take too long, it is ready as well; those others forward requests, and keep
-//! trying. Before that, it stores the class labels that the nodes report for a classifier.
+//! trying. Before it marks a classifier as ready, the leader stores the class labels that the nodes report.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -77,7 +77,9 @@ pub async fn run(consensus: Consensus, peers: Peers, board: Arc<ReadinessBoard>)
 #[derive(Debug, Default)]
 struct Pending {
     changes: ModelChanges,
+    /// The nodes on which versions may be placed.
     candidates: Vec<NodeId>,
+    /// Whether the cluster's feature level allows storing class labels.
     stores_classes: bool,
     by_model: HashMap<ModelName, BTreeMap<VersionId, Progress>>,
     assignments: Assignments,
@@ -122,6 +124,7 @@ impl Pending {
         changed.iter().flat_map(|name| self.evaluate_model(name, state, view, now)).collect()
     }
 
+    /// Returns the proposals for one model. Also updates its progress, and schedules its next evaluation.
     fn evaluate_model(
         &mut self,
         name: &ModelName,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::routing::routing_table::{RoutedVersion, VersionId};
 
-/// The versions that are in use. Requests add them, and the placement removes them.
+/// The versions that are in use. Requests add them. The placement task, which loads and unloads versions, removes them.
 #[derive(Debug, Default)]
 pub struct VersionUsage {
     versions: RwLock<HashMap<VersionId, Arc<LastRequest>>>,
@@ -59,7 +59,7 @@ impl Drop for UsageGuard<'_> {
 }
 
 impl VersionUsage {
-    /// Records a request. Costs nothing if the model has no idle time.
+    /// Records a request. Does nothing if the model has no idle time, the period after which unused versions unload.
     pub fn record(&self, version: &RoutedVersion) {
         if version.has_idle_time {
             self.last_request(version).touch();

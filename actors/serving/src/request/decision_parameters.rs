@@ -13,10 +13,10 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use crate::routing::router::Routed;
 use crate::routing::routing_table::RoutedVersion;
 
-/// Parameters that a response carries unless the request asks for none. `starling_rollout` is absent if no
-/// rollout assigned the version, and `starling_arm` also if the request takes no part in it.
+/// Parameters that a response carries unless the request asks for none. `starling_rollout` and `starling_arm` are
+/// absent if no rollout assigned the version. `starling_arm` is also absent if the request is in no arm of the rollout.
 /// `starling_retried` is present only if the stable version answered after a failure, and `starling_cut_off`
-/// only if the model has a fence and the node is partitioned from the cluster.
+/// only if the model has a fence (a rule for network partitions) and the node is partitioned from the cluster.
 #[derive(Debug)]
 pub struct DecisionParameters {
     pub routed: Routed,
@@ -110,12 +110,13 @@ fn append_entry(name: &str, parameter: ParamValue<'_>, message: &mut BytesMut) {
     // Each 1 is the byte of a field's key. A flag takes that byte and one for its value.
     let value_length = match parameter {
         ParamValue::Text(text) => 1 + encoded_len_varint(text.len() as u64) + text.len(),
-        ParamValue::Number(number) => 1 + encoded_len_varint(as_int64(number)),
+        ParamValue::Number(number) => 1 + encoded_len_varint(clamp_to_int64(number)),
         ParamValue::Probability(_) => 1 + size_of::<f64>(),
         ParamValue::Flag(_) => 2,
     };
     let name_length = 1 + encoded_len_varint(name.len() as u64) + name.len();
     let entry_length = name_length + 1 + encoded_len_varint(value_length as u64) + value_length;
+    // The 8 extra bytes are enough for the entry's own key and length.
     message.reserve(entry_length + 8);
     encode_key(PARAMETERS, WireType::LengthDelimited, message);
     encode_varint(entry_length as u64, message);
@@ -132,7 +133,7 @@ fn append_entry(name: &str, parameter: ParamValue<'_>, message: &mut BytesMut) {
         }
         ParamValue::Number(number) => {
             encode_key(2, WireType::Varint, message);
-            encode_varint(as_int64(number), message);
+            encode_varint(clamp_to_int64(number), message);
         }
         ParamValue::Text(text) => {
             encode_key(3, WireType::LengthDelimited, message);
@@ -146,7 +147,7 @@ fn append_entry(name: &str, parameter: ParamValue<'_>, message: &mut BytesMut) {
     }
 }
 
-fn as_int64(number: u64) -> u64 {
+fn clamp_to_int64(number: u64) -> u64 {
     number.min(i64::MAX as u64)
 }
 

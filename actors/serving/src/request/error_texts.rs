@@ -38,9 +38,11 @@ pub struct ErrorText {
     /// A hash of the message without its numbers, from [`reason_of`].
     reason: u64,
     model: ModelName,
-    /// The text and the traceback of the newest request. The next fields are its `x-request-id` and its prediction id.
+    /// The error message and the traceback of the newest request.
     pub text: Reason,
+    /// The `x-request-id` of the newest request.
     pub request_id: String,
+    /// The prediction id of the newest request.
     pub(super) decision: Decision,
     /// Name of the gRPC code.
     pub code: &'static str,
@@ -51,8 +53,8 @@ pub struct ErrorText {
     pub newest_unix_micros: u64,
 }
 
-/// Messages with the same hash differ only in their numbers. Digits within a word, such as `x1`, are part of
-/// the word.
+/// Hashes a message without its numbers, so that messages that differ only in numbers are grouped. Digits within a
+/// word, such as `x1`, are part of the word.
 pub fn reason_of(text: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     let mut before = ' ';
@@ -139,7 +141,8 @@ impl ErrorTexts {
         });
     }
 
-    /// Removes tracebacks and request ids too. Returns the number of errors that had a quotation or a traceback.
+    /// Removes the quoted data, the traceback and the request id from each error of `model` that `is_unwanted` selects.
+    /// Returns the number of those errors that had a quotation or a traceback.
     pub(super) fn remove_quotations(&self, model: &str, is_unwanted: impl Fn(&ErrorText) -> bool) -> usize {
         let mut by_version = self.by_version.lock();
         let mut removed = 0;

@@ -57,7 +57,8 @@ fn instance_kind(device: DeviceKind) -> Kind {
     }
 }
 
-/// The inputs that a caller sends to a version: its own, with the keys of lookups in place of those that are looked up.
+/// The inputs that a caller sends to a version. Inputs whose values the server looks up are left out, and the key
+/// fields of those lookups are added.
 fn caller_inputs<'a>(model: &RoutedModel, version: &'a RoutedVersion) -> Cow<'a, [TensorSpec]> {
     let schema = &model.schema;
     let own = Cow::Borrowed(&version.version.signature.inputs[..]);

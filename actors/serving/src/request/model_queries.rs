@@ -89,7 +89,7 @@ impl Inference {
         self.inner.decisions.issued()
     }
 
-    /// Requests that this node has answered since its start, by version and epoch.
+    /// Requests that this node has answered since its start, by version and route revision (epoch).
     pub fn answered(&self) -> Traffic {
         Traffic::from(&self.inner.reports.traffic.own_ledger())
     }
@@ -102,7 +102,8 @@ impl Inference {
     /// Whether requests to the model can name a prompt. Its metadata does not show that.
     pub fn has_prompts(&self, model: &str) -> Result<bool, InferError> {
         self.inner.look_up(|table| {
-            let (_, version) = find_model_version(table, model, "")?;
+            let default_version = "";
+            let (_, version) = find_model_version(table, model, default_version)?;
             Ok(version.version.signature.inputs.iter().any(is_prompt_name))
         })
     }
@@ -130,8 +131,8 @@ impl Inference {
         })
     }
 
-    /// Like [`Self::request_schema`], but waits as a prediction does: for `min_epoch`, and for a node that has just
-    /// started to learn about the model. A failure counts as a refused request.
+    /// Like [`Self::request_schema`], but waits as a prediction does: until route revision `min_epoch` has arrived, and
+    /// until a newly started node has caught up with the cluster. A failure counts as a refused request.
     pub async fn schema_for_prediction(
         &self,
         model: &str,
@@ -334,9 +335,9 @@ fn loading(model: &RoutedModel, view: &ReadinessView) -> Loading {
     if model.versions().any(answers) && model.versions_in_route().all(answers) {
         return Loading::Done;
     }
-    let may_come =
+    let is_ready_or_loading =
         |version: &Arc<RoutedVersion>| matches!(version.version.phase, Phase::Ready | Phase::Registered);
-    if model.versions().any(may_come) {
+    if model.versions().any(is_ready_or_loading) {
         return Loading::UnderWay;
     }
     let newest = model.versions().max_by_key(|version| version.id.ordinal);

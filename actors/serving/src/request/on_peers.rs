@@ -54,7 +54,8 @@ impl InferenceInner {
         }
     }
 
-    /// The version with the most traffic, if the route no longer names `version`, and both take the same requests.
+    /// The version that can answer in place of `version`, which is the one with the most traffic. `None` if the route
+    /// still names `version`, or if the two signatures differ.
     fn successor_of(&self, version: &RoutedVersion) -> Option<Arc<RoutedVersion>> {
         let table = self.routing.table();
         let model =
@@ -67,8 +68,8 @@ impl InferenceInner {
     }
 
     /// Asks peers. If none can answer, runs the request here if that has become possible; otherwise waits for
-    /// the next change of the versions that nodes have. `refused_here` is the error of this node's own
-    /// version, if it had the request.
+    /// the next change of the versions that nodes have. `refused_here` is the error from an earlier attempt to run the
+    /// request on this node, if there was one.
     pub(super) async fn serve_on_peers(
         &self,
         request: Box<ModelInferRequest>,
@@ -105,7 +106,7 @@ impl InferenceInner {
                     response => return response,
                 };
             if let Some(here) = here {
-                // This version would refuse again, and count the refusal twice.
+                // An unhealthy local copy would refuse the request again, and the refusal would be counted twice.
                 if let Some(refused) = refused_here
                     && !here.is_healthy()
                 {
@@ -114,21 +115,22 @@ impl InferenceInner {
                 let (response, timer) = here.infer_timed(*request, run).await?;
                 return Ok(self.local_response(response, timer, run));
             }
+            // No node can answer now. Ask for the version to be loaded, and wait until the nodes report a change.
             if waiter.is_none() {
                 let permit = self.waiters.try_acquire().map_err(|_| no_replica(version))?;
                 waiter = Some((permit, self.usage.wait_for(version)));
             }
             let is_on_demand = self.board.view().is_available_on_demand(version);
-            // If a version has failed to load after evicting the live one, the earlier split is about to
-            // return.
+            // If a version has failed to load after evicting the live one, the earlier route is about to be restored.
+            // The wait starts again, so that the restored version can answer.
             if awaits_replacement && !is_on_demand {
                 waiting_since = None;
                 replacement_has_failed = true;
             }
             awaits_replacement = is_on_demand && !version.loads_on_demand && request.model_version.is_empty();
-            let longest = if is_on_demand { self.config.load_timeout } else { time_limit };
+            let wait_limit = if is_on_demand { self.config.load_timeout } else { time_limit };
             let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
-            let remaining = bounded_by(run.deadline, longest.saturating_sub(waited));
+            let remaining = bounded_by(run.deadline, wait_limit.saturating_sub(waited));
             if !matches!(tokio::time::timeout(remaining, view.changed()).await, Ok(Ok(()))) {
                 return Err(if is_on_demand { not_loaded_in_time(version, run.deadline) } else { refusal });
             }

@@ -32,8 +32,8 @@ struct PassThroughTensor {
 }
 
 impl PassThroughTensors {
-    /// Checks and copies the fields. If the request lists one among the outputs that it wants, removes it there,
-    /// because the version has only `outputs`.
+    /// Checks and copies the fields. Also removes their names from the requested outputs, unless they are in
+    /// `outputs`, the version's own outputs. The version would not know those names.
     pub(crate) fn new(
         schema: &RequestSchema,
         outputs: &[TensorSpec],
@@ -108,7 +108,7 @@ fn rows_of(schema: &RequestSchema, request: &ModelInferRequest) -> Option<i64> {
         }
         None => schema.knows(&input.name),
     };
-    // An input with a single value may belong to all rows.
+    // The longest input decides, because an input with a single value may apply to all rows.
     request.inputs.iter().filter(has_rows).filter_map(|input| input.shape.first().copied()).max()
 }
 

@@ -1,5 +1,5 @@
-//! The second stage: preprocessing, before the model runs. A refusal here counts against no version. A feature here is
-//! an optional step of serving, such as ranking or explanations, and not a model input.
+//! The second stage: preprocessing, before the model runs. A request that is refused here is no error of any version.
+//! In this module, a feature is an optional step of serving, such as ranking or explanations, and not a model input.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::routing::router::Routed;
 use crate::scheduling::admission::AdmissionPermit;
 use crate::shadowing::PendingCopies;
 
-/// A longer id of a failed request is truncated in the node's log.
+/// The id of a failed request is truncated to this length in the node's log.
 const LOGGED_ID_BYTES_MAX: usize = 128;
 
 /// The state that each feature passes from preprocessing to postprocessing. `respond` and
@@ -48,7 +48,8 @@ pub(super) struct RequestFacts<'a> {
 }
 
 impl<'a> RequestFacts<'a> {
-    /// The version that runs the request and for which it counts. In an outage, that is not the assigned version.
+    /// The version that runs the request, and whose statistics include it. During a feature store outage, this may be
+    /// the stable version instead of the assigned one.
     pub fn counted_version(&self) -> &'a Routed {
         self.prepared.stand_in().unwrap_or(self.routed)
     }
@@ -74,6 +75,7 @@ impl InferenceInner {
         self.add_features(&mut prepared, request, context, routed)?;
         prepared.facts.body.clone_from(&context.as_sent.body);
         if prepared.facts.body.is_some() && routed.model.schema.is_remote(&routed.version.version) {
+            // A fractional value for an integer input of the service is remembered as a signature mismatch.
             self.underived.note_fractions(
                 routed.model.model.name.as_str(),
                 request,
@@ -157,12 +159,12 @@ impl Prepared {
             sent: _,
             facts: _,
             has_listed_outputs,
-            // Only a listed output has classes.
+            // Classes can only be requested for listed outputs, so `has_listed_outputs` covers them.
             classification: _,
             // Stream rows get their looked-up inputs separately.
             lookups: _,
             candidates,
-            // A stream has these fields itself.
+            // A stream copies the pass-through fields to its results itself.
             pass_through: _,
             explanation,
             // Shadows are sampled for each row.
@@ -192,7 +194,7 @@ impl Prepared {
         self.lookups.as_ref()?.stand_in.as_ref()
     }
 
-    /// The error of a candidate that cannot run, because a store lacks an input that only it takes.
+    /// The error of a rollout's candidate version, if a feature store lacks an input that only this version takes.
     pub fn missing_input_error(&self) -> Option<&InferError> {
         self.lookups.as_ref().filter(|lookups| lookups.stand_in.is_none())?.candidate_error.as_ref()
     }

@@ -1,5 +1,5 @@
-//! Orders the rows of a response by their scores, and returns the best. The node that received the request does this last,
-//! so engines, peers, shadows and the inference log see all rows. Pure.
+//! Orders the rows of a response by their scores, and returns the best. The node that received the request does this
+//! last, so engines, peers, shadows and the inference log see all rows.
 
 use std::collections::BTreeSet;
 
@@ -23,11 +23,12 @@ use crate::request_schema::RequestSchema;
 use crate::request_schema::ranking::{ItemAxis, RankRules, ServedList};
 use crate::routing::routing_table::RoutedVersion;
 
-/// A request that is ranked.
+/// The items that a request wants ranked, one for each row.
 pub(crate) struct Candidates {
     rows: usize,
     /// The ids as the caller has sent them.
     ids: (DataType, Bytes),
+    /// Indexes of the rows that have no id.
     missing_ids: BTreeSet<usize>,
 }
 
@@ -112,8 +113,8 @@ impl Candidates {
         Ok(Some(Self { rows: rows as usize, ids, missing_ids }))
     }
 
-    /// Lets a caller send integer ids to a model that takes them as floats. Comes after the copy for the
-    /// response.
+    /// Lets a caller send integer ids to a model that takes them as floats. Call this after the pass-through fields
+    /// have been copied, so that the response has the original ids.
     pub(crate) fn convert_ids(&self, schema: &RequestSchema, request: &mut ModelInferRequest) {
         let Some(field) = schema.ranking.as_ref().and_then(|rules| schema.field(&rules.items)) else {
             return;

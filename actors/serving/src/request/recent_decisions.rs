@@ -2,9 +2,8 @@
 //! keeps its newest records in memory, where clients can query them. A decision is the routing of one request; its id
 //! is the prediction id.
 //!
-//! A request pays only for the copies in its record, and for a short lock on a part of the ring that its
-//! thread uses alone. The sequence number of the decision shows which records are no longer among the newest
-//! of all threads.
+//! The records are kept in a ring buffer with one list for each thread, so requests rarely wait for a lock. Decisions
+//! are numbered in sequence across all threads, which tells each thread when its records are old enough to remove.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -279,8 +278,8 @@ struct ThreadRecords {
 }
 
 impl ThreadRecords {
-    /// Adds a record and returns those removed for it. These are two at most, so that no request pays for a
-    /// long pause of its thread.
+    /// Adds a record and returns those removed for it. At most two are removed, so that the first request after a
+    /// long pause does not have to free all old records of its thread.
     fn add(&mut self, record: DecisionRecord, records_max: usize) -> [Option<DecisionRecord>; 2] {
         self.newest = self.newest.max(record.decision.sequence);
         let evicted = [self.forget(records_max), self.forget(records_max)];

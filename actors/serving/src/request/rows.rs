@@ -1,8 +1,8 @@
 //! Serves many messages of a stream that arrived as the rows of one request. Each row is routed, counted and logged as
 //! a request of its own, but the rows of one version share their lookups and their runs.
 //!
-//! Only successful rows are processed together. Any other row has not been counted yet, and takes the path of a single
-//! request, with its assigned version and the stored rows that were fetched for it.
+//! If a row cannot share a run, or its shared run fails, it is served alone like a single request, and only then
+//! counted. It keeps its assigned version and the values that were fetched for it from feature stores.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -78,7 +78,7 @@ struct Call<'a> {
 struct Batch<'a> {
     rows: Vec<&'a Row<'a>>,
     group: &'a RowGroup,
-    /// A range within the rows that have the same schema.
+    /// The positions of these rows in `group`.
     range: Range<usize>,
 }
 
@@ -107,7 +107,7 @@ impl Inference {
         for (index, context) in contexts.iter().enumerate() {
             set_routing_key(&mut frame.parameters, key_of(context));
             match self.inner.route_by_table(&frame, context, context.arrived) {
-                Ok((routed, true)) if context.min_epoch.is_none() => {
+                Ok((routed, is_reliable)) if is_reliable && context.min_epoch.is_none() => {
                     let key = (routed.version.id, routed.decision.epoch, routed.rollout().is_some());
                     groups.entry(key).or_default().push(Row { index, context, routed });
                 }
@@ -139,8 +139,8 @@ impl<'a> Call<'a> {
         (self.emit)(RowsOutcome::Alone(index, response));
     }
 
-    /// A version with more traffic has longer runs, which would make it look slower. So for a latency gate the first
-    /// rows are answered one after the other, like requests, and only they count. They are taken out of `rows`.
+    /// If the rollout compares latencies, serves the first rows one by one and removes them from `rows`. Only their
+    /// latencies are compared, because a version with more traffic has larger shared runs and would look slower.
     async fn serve_timed_rows(&self, rows: &mut Vec<Row<'_>>) {
         if !rows[0].routed.rollout().is_some_and(|rollout| rollout.compares_latency) {
             return;

@@ -79,7 +79,8 @@ impl InferenceInner {
         self.finish_response(NodeResponse { retried_on: Some(Arc::clone(stable)), ..response }, facts)
     }
 
-    /// Runs the rows of a stream. If that fails, each of them gets the waits and the retry of [`Self::run`].
+    /// Runs several rows of a stream together. If that fails, the caller passes each row to [`Self::run`], which may
+    /// wait for a node and retry.
     pub(super) async fn run_shared(
         &self,
         request: Box<ModelInferRequest>,
@@ -89,8 +90,8 @@ impl InferenceInner {
         self.finish_response(response, facts)
     }
 
-    /// Records a fallback version, and ranks the candidates. This comes before `record`, so a failure to rank counts as
-    /// an error.
+    /// Notes in the response if the stable version answered during a feature store outage, and ranks the items. This
+    /// happens before the outcome is recorded, so a failure to rank counts as an error.
     fn finish_response(
         &self,
         mut response: NodeResponse,
@@ -115,7 +116,7 @@ impl InferenceInner {
         attempt: &Attempt<'_>,
     ) -> Result<NodeResponse, InferError> {
         let version = attempt.version;
-        // A peer gets only these inputs too, so it needs to know nothing about the other fields.
+        // Reduce the request to the version's inputs first, so that a peer need not know the model's other fields.
         version.schema.fit(&mut request, &version.version)?;
         self.usage.record(version);
         if !self.routing.is_draining(self.this_node)

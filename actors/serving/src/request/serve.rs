@@ -1,4 +1,4 @@
-//! Takes one request through the stages, and holds the parts of the node that they use.
+//! Takes one request through the stages (route, prepare, run, record, respond), and holds the state that they use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,6 +119,7 @@ pub(crate) struct InferenceInner {
     pub(crate) recent_decisions: RecentDecisions,
     pub(crate) records: Arc<DecisionRing>,
     pub(crate) served_lists: ServedLists,
+    /// Recent calls of remote services that did not fit their signatures.
     pub(crate) underived: Arc<SignatureMismatches>,
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) local: Arc<LocalVersions>,
@@ -156,7 +157,7 @@ impl Inference {
         self.predict_as(request, context, None, None)
     }
 
-    /// Like [`Self::predict`], for a request that may have been routed already, and looked up.
+    /// Like [`Self::predict`], but reuses the routing and the values fetched from feature stores, if they are given.
     pub(super) async fn predict_as(
         &self,
         mut request: Box<ModelInferRequest>,

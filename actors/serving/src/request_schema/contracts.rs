@@ -84,8 +84,8 @@ impl Binding {
     }
 }
 
-/// Returns a version for each replaced service whose inputs differ from those of a successor. As idle versions, they keep
-/// those inputs known after the service is deleted.
+/// Returns a placeholder version for each replaced service whose inputs differ from those of its successor. The schema
+/// treats these as versions without traffic, so it still accepts the service's inputs after the service is deleted.
 pub(super) fn replaced_services(
     versions: &[(Role, &Version)],
     contracts: &BTreeMap<Ordinal, Arc<Contract>>,
@@ -109,7 +109,8 @@ pub(super) fn replaced_services(
     services
 }
 
-/// The contract for a new local version: that of the model's main version, if it has all outputs of the service.
+/// The contract that a new local version inherits from the main version. `None` if `signature`, that of the new
+/// version, lacks an output of the service.
 pub fn inherited_contract(state: &State, model: &str, signature: &Signature) -> Option<String> {
     let model = state
         .models
@@ -121,7 +122,7 @@ pub fn inherited_contract(state: &State, model: &str, signature: &Signature) -> 
     Contract { remote: None, ..contract.clone() }.to_text()
 }
 
-/// Versions with the same contract share it.
+/// Parses the contract of each version that has one. Identical contracts are parsed once and shared.
 pub(super) fn parse(versions: &[(Role, &Version)]) -> BTreeMap<Ordinal, Arc<Contract>> {
     let mut by_text = HashMap::new();
     let mut contracts = BTreeMap::new();
@@ -160,7 +161,8 @@ impl RequestSchema {
         self.adapters.values().filter_map(Adapter::renaming)
     }
 
-    /// Whether the main version's service has this key in its only row, so that it is not the key of an envelope.
+    /// Whether the main version's service takes a single JSON row with an input named `key`. Such a key must not be
+    /// mistaken for an envelope, which wraps the rows of a request.
     pub fn is_key_of_service(&self, key: &str) -> bool {
         self.contract(self.ordinal)
             .is_some_and(|contract| contract.form == RequestForm::Row && contract.signature.knows_input(key))
@@ -174,7 +176,8 @@ impl RequestSchema {
         }
     }
 
-    /// Gives the bound input the name and type that this version has for it, unless the request has the version's own.
+    /// Renames and casts the service's input to the version's input. Does nothing if the request already has an input
+    /// that the version takes.
     pub(super) fn bind(&self, request: &mut ModelInferRequest, version: &Version) {
         let Some(Binding { service_name, input }) =
             self.adapter(version.ordinal).and_then(|adapter| adapter.binding.as_ref())
@@ -218,7 +221,7 @@ impl RequestSchema {
         if absent.is_empty() {
             return;
         }
-        // A shape counts only if it has its contents.
+        // Take the number of rows only from tensors that have data.
         let tensors = message_tensors::inputs(request)
             .into_iter()
             .filter(|(_, tensor)| tensor.raw.as_ref().is_some_and(|raw| !raw.is_empty()));
@@ -234,8 +237,10 @@ impl RequestSchema {
 
 /// Adds an input as if each row of plain JSON had left it out.
 fn push_missing(request: &mut ModelInferRequest, input: &TensorSpec, rows: usize) -> Option<()> {
-    let mut column = JsonColumn::new(input.data_type, &input.shape, false);
-    if !(0..rows).all(|_| column.push_gap(false)) {
+    let takes_lists_of_one = false;
+    let replaces_default = false;
+    let mut column = JsonColumn::new(input.data_type, &input.shape, takes_lists_of_one);
+    if !(0..rows).all(|_| column.push_gap(replaces_default)) {
         return None;
     }
     let shape = column.shape_of_rows()?;

@@ -50,8 +50,7 @@ pub struct RequestField {
     /// As in a signature, so usually with the axis of the rows. `[-1]` if no version takes the field.
     pub shape: Vec<i64>,
     pub presence: Presence,
-    /// False for an input that only versions without traffic or copies take, and for fields that are not
-    /// inputs.
+    /// Whether the field is an input of a version that gets traffic or runs as a shadow.
     pub is_used: bool,
     /// The field is named in `passThrough`, and is returned with the response.
     pub is_kept: bool,
@@ -124,7 +123,7 @@ pub struct RequestSchema {
     has_rival_spellings: bool,
     /// For an input that other versions spell differently, the indexes of those fields.
     spellings: HashMap<usize, Vec<usize>>,
-    /// Pairs of a version without names and the index of a matrix whose names it must not use.
+    /// Each pair is a version that does not name its columns, and the index of a matrix whose names do not apply to it.
     rejected_names: HashSet<(Ordinal, usize)>,
     /// For each numeric input that versions take in several types, these types.
     number_types: HashMap<String, HashSet<DataType>>,
@@ -234,7 +233,7 @@ impl RequestSchema {
                     field.data_type = Some(input.data_type);
                     field.shape = input.shape;
                 }
-                // JSON must not be rounded for a version that takes all its digits.
+                // JSON numbers must not be rounded to FP32 if a version in use takes FP64, or a service may get them.
                 let needs_fp64 = *role >= Role::Shadow && input.data_type == DataType::Fp64
                     || !declared.remote_labels.is_empty() && field.shape.len() == 1;
                 if needs_fp64 && field.data_type == Some(DataType::Fp32) {
@@ -281,8 +280,8 @@ impl RequestSchema {
     /// The inputs of a version. Its matrix is listed as columns if this version or another one names them.
     pub fn inputs_by_column(&self, version: &Version) -> Vec<TensorSpec> {
         let expanded = |input: &TensorSpec| {
-            let is_it = |matrix: &&NamedMatrix| matrix.is(&input.name, &input.shape);
-            match self.matrices_for(version).find(is_it) {
+            let matches_input = |matrix: &&NamedMatrix| matrix.is(&input.name, &input.shape);
+            match self.matrices_for(version).find(matches_input) {
                 Some(matrix) => matrix.column_inputs().collect(),
                 None => vec![input.clone()],
             }
@@ -309,7 +308,7 @@ impl RequestSchema {
         self.remote_labels = declared.remote_labels;
     }
 
-    /// The key of a lookup is needed as much as the inputs that it provides.
+    /// Makes the inputs that a lookup provides optional. Its key fields take over their strictest presence.
     fn declare_lookup(&mut self, lookup: &BoundLookup) {
         let mut presence = Presence::Optional;
         for input in &lookup.inputs {
@@ -321,8 +320,8 @@ impl RequestSchema {
                 if !field.is_input() {
                     continue;
                 }
-                let most = if input.is_overridable { Presence::Expected } else { Presence::Required };
-                presence = presence.max(field.presence.min(most));
+                let presence_max = if input.is_overridable { Presence::Expected } else { Presence::Required };
+                presence = presence.max(field.presence.min(presence_max));
                 field.presence = Presence::Optional;
                 field.looked_up =
                     Some(LookupSource { lookup: lookup.name.clone(), is_overridable: input.is_overridable });
@@ -425,8 +424,9 @@ impl RequestSchema {
     }
 }
 
-/// If versions name the same matrix differently, a version without names uses those of the nearest earlier version,
-/// or else of the nearest later one. So neither a push nor a change of the route reorders its columns.
+/// Computes `RequestSchema::rejected_names`. If versions give different names to the columns of the same matrix, a
+/// version without column names uses those of the nearest earlier version, or else of the nearest later one. All others
+/// are rejected, so neither a push nor a change of the route reorders its columns.
 fn rejected_names(versions: &[(Role, &Version)], matrices: &[NamedMatrix]) -> HashSet<(Ordinal, usize)> {
     let mut rejected = HashSet::new();
     if matrices.len() < 2 {

@@ -24,12 +24,12 @@ pub(crate) enum SentFields {
     All,
     /// All fields, as the columns of the model's only matrix.
     AllAsMatrix,
-    /// Distinct indices into the schema's fields, followed by its matrices.
+    /// Distinct indices into one combined list: first the schema's fields, then its matrices.
     Some(Vec<usize>),
 }
 
 impl SentFields {
-    /// The result is right only for a request that is then answered.
+    /// Assumes that the request is valid, so the result may be counted only once the request has been answered.
     pub(crate) fn new(schema: &RequestSchema, request: &ModelInferRequest) -> Self {
         if schema.is_plain() {
             match (&request.inputs[..], &schema.matrices[..]) {
@@ -55,7 +55,7 @@ impl SentFields {
                 indexes
                     .extend(schema.matrices[index].columns.iter().filter_map(|name| schema.position(name)));
             }
-            // Refuses nothing, but keeps a request that repeats a matrix from filling the memory.
+            // Stop collecting, so that a request that repeats a matrix cannot fill the memory.
             if indexes.len() > 2 * (schema.fields.len() + schema.matrices.len()) {
                 break;
             }

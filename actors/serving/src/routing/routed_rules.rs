@@ -1,5 +1,5 @@
 //! The rules and shadows of a route, prepared for requests: conditions compiled, versions looked up, portions sampled
-//! by hash. Pure. A portion is the share of the matching requests that a rule or a shadow takes.
+//! by hash. A portion is the share of the matching requests that a rule or a shadow takes.
 
 use std::sync::Arc;
 
@@ -94,7 +94,7 @@ pub struct RoutedShadow {
     pub portion: PartsPerMillion,
     /// Definition of agreement between two responses.
     pub comparison: Comparison,
-    /// A rollout evaluates the copies.
+    /// Whether a rollout has added this shadow to evaluate its candidate.
     is_for_rollout: bool,
     conditions: Arc<Conditions>,
     draw: Portion,
@@ -119,8 +119,8 @@ impl RoutedShadow {
         }
     }
 
-    /// Whether the shadow gets a copy of a request. This is sampled for each decision, so that the portion is
-    /// a share of the requests, whatever their keys. The candidate of a rollout is compared only with
+    /// Whether the shadow gets a copy of a request. Sampling hashes the request's serial number and not its routing
+    /// key, so the portion is a share of the requests. The candidate of a rollout is compared only with
     /// versions chosen by weight, not with versions that a client asked for.
     pub fn picks(&self, attributes: Attributes<'_>, decision: &Decision) -> bool {
         let Decision { node, boot, sequence, .. } = *decision;

@@ -38,9 +38,10 @@ pub struct Routed {
     /// Probability of this choice for a random key, given the attributes of the request. It is 1 if the
     /// version was pinned or chosen by a rule. In a rollout it includes the probability of the enrollment.
     pub propensity: f64,
-    /// The key decided, so the same key gets the same version again.
+    /// Whether the routing key chose the version, so that the same key gets the same version again.
     pub sticky: bool,
-    /// The model has a fence and this node is partitioned from the cluster, so the weights may have changed.
+    /// The model's route must switch on all nodes at once (it has a fence), but this node is partitioned from the
+    /// cluster and may have missed a switch.
     pub cut_off: bool,
     /// The request is answered among other rows of a stream, so its time is left out of latency gates.
     pub is_in_stream_batch: bool,
@@ -67,8 +68,8 @@ pub fn route(
     }
     let Some(route) = &model.route else { return Err(no_route(model)) };
     let serial = serial();
-    let own_key = serial.as_key();
-    let key = request.key.map_or(&own_key[..], str::as_bytes);
+    let fallback_key = serial.as_key();
+    let key = request.key.map_or(&fallback_key[..], str::as_bytes);
     let mut decision = decision_of(model, serial);
     let chosen = |version: &Arc<RoutedVersion>, decision, propensity| Routed {
         model: Arc::clone(model),

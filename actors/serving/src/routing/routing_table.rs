@@ -33,7 +33,7 @@ pub struct VersionId {
 pub enum HashPurpose {
     /// Choice of the version that answers.
     Arm,
-    /// Choice of the units that take part in an experiment.
+    /// Choice of the routing keys that take part in an experiment.
     Enrolment,
 }
 
@@ -63,7 +63,7 @@ pub struct RoutedVersion {
     pub id: VersionId,
     /// The key that the version host uses.
     pub key: VersionKey,
-    /// The version as stored in the log.
+    /// The version as stored in the replicated state.
     pub version: Arc<Version>,
     /// The ordinal as text, for the protocol field `model_version`.
     pub ordinal_text: String,
@@ -77,7 +77,7 @@ pub struct RoutedVersion {
     pub schema: Arc<RequestSchema>,
     /// The schema for requests that name this version. Made when it is first asked for.
     pub(crate) pinned_schema: OnceLock<Arc<RequestSchema>>,
-    /// `None` if the model has no `rank`.
+    /// Where the outputs hold the score for ranking; `None` if the model does not rank.
     pub(crate) rank_score: Option<Result<Score, RankScoreError>>,
 }
 
@@ -91,7 +91,7 @@ pub struct RoutedFence {
 
 #[derive(Debug)]
 pub struct RoutedModel {
-    /// The model as stored in the log.
+    /// The model as stored in the replicated state.
     pub model: Arc<Model>,
     /// `None` until a version is ready.
     pub route: Option<Arc<Route>>,
@@ -273,7 +273,7 @@ impl RoutedModel {
         named.iter().filter_map(|(ordinal, _)| self.by_ordinal.get(ordinal))
     }
 
-    /// The newest entry that concerns the route or its fence, including prepared weights; `None` if there is
+    /// The newest Raft log entry that concerns the route or its fence, including prepared weights; `None` if there is
     /// no fence.
     pub fn newest_fenced_entry(&self) -> Option<LogIndex> {
         let prepared = self.route_fence()?.prepared.as_ref().map(|prepared| prepared.at);
@@ -320,14 +320,14 @@ impl RoutingTable {
         let mut by_name = self.by_name.clone();
         let mut changed = BTreeSet::new();
         let mut names = state.models_changed_since(&self.state);
-        let has_other_documents = declared::have_changed(state, &self.state);
-        let has_other_fields = |known: &RoutedModel| {
-            has_other_documents
+        let have_documents_changed = declared::have_changed(state, &self.state);
+        let has_changed_fields = |known: &RoutedModel| {
+            have_documents_changed
                 && known.declared != DeclaredFields::from_state(state, known.model.name.as_str())
         };
-        if has_other_documents {
+        if have_documents_changed {
             names.extend(
-                self.models().filter(|known| has_other_fields(known)).map(|it| it.model.name.clone()),
+                self.models().filter(|known| has_changed_fields(known)).map(|it| it.model.name.clone()),
             );
         }
         for name in names {
@@ -337,7 +337,7 @@ impl RoutingTable {
             match state.models.get(name.as_str()) {
                 Some(model)
                     if known.is_some_and(|known| {
-                        known.is_made_from(model, route, rollout) && !has_other_fields(known)
+                        known.is_made_from(model, route, rollout) && !has_changed_fields(known)
                     }) =>
                 {
                     continue;
@@ -352,7 +352,7 @@ impl RoutingTable {
             changed.insert(name);
         }
         let ids_include_assignment = state.cluster.feature_level >= BY_DECISION_SINCE;
-        if changed.is_empty() && !has_other_documents && ids_include_assignment == self.ids_include_assignment
+        if changed.is_empty() && !have_documents_changed && ids_include_assignment == self.ids_include_assignment
         {
             return None;
         }

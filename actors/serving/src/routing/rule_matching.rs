@@ -1,5 +1,5 @@
 //! Checks whether a request matches the conditions of a rule or a shadow. Conditions are compiled once for
-//! all requests. Pure.
+//! all requests.
 
 use http::{HeaderMap, HeaderName};
 use regex::{Regex, RegexBuilder};
@@ -72,7 +72,7 @@ struct CompiledCondition {
 enum AttributeSource {
     Parameter(String),
     Metadata(HeaderName),
-    /// No header can have such a name.
+    /// The condition has an invalid header name, so it never holds.
     Nowhere,
 }
 

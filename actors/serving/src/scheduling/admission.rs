@@ -10,10 +10,10 @@ use starling_engine::error::Overload;
 use starling_proto::inference::{InferTensorContents, ModelInferRequest};
 use tokio::sync::Notify;
 
-/// Delay that a client refused for lack of memory should wait before it tries again. Large requests take
-/// long.
+/// Delay that a client refused for lack of memory should wait before it tries again. It allows time for large
+/// requests to finish and release their memory.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// Requests that are still being received may use all of the memory except one part in this many. The rest is
+/// Requests that are still being received may use all but `1 / SHARE_DIVISOR` of the memory. That share is
 /// kept for complete requests, however many clients stop halfway.
 const SHARE_DIVISOR: u64 = 4;
 
@@ -121,9 +121,9 @@ impl Admission {
         ReceivePermit { admission: Arc::clone(self), bytes: 0 }
     }
 
-    /// Releases `before` bytes and reserves `bytes`, if the total then is at most `max_bytes` or this request
-    /// is alone. This is one atomic step: if two requests arrive together and only one fits, only one is
-    /// refused.
+    /// Always releases `before` bytes. Then reserves `bytes` and returns true, if the total stays within `max_bytes`
+    /// or no other request holds memory. This is one atomic step: if two requests arrive together and only one fits,
+    /// only one is refused.
     fn exchange(&self, before: u64, bytes: u64, max_bytes: u64) -> bool {
         let fits = |others: u64| others == 0 || others.saturating_add(bytes) <= max_bytes;
         let all = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |all| {

@@ -1,4 +1,4 @@
-//! Chooses the number of rows per run from the measured times of runs by size. Pure.
+//! Chooses the number of rows per run from the measured times of runs by size.
 
 use std::time::Duration;
 
@@ -7,9 +7,9 @@ pub(crate) const ROWS_MAX: usize = 64;
 /// Largest size that is measured for the native engine, which scores blocks of this many rows in the time of
 /// one.
 pub(crate) const NATIVE_ROWS_MAX: usize = 128;
-/// Up to this time, a run delays other requests only slightly. Rows share such runs even if that makes them
-/// little cheaper: the times are measured at load with the weights in the caches. Under load the weights are
-/// not cached, and a run of few rows then costs as much as one of many.
+/// Up to this time, a run delays other requests only slightly. Such runs are batched even if the measured gain is
+/// small. The reason is that the weights are in the CPU caches during the measurement. Under real traffic they are
+/// not, and a run of few rows then costs as much as one of many.
 pub(crate) const SHORT_RUN: Duration = Duration::from_millis(2);
 /// Among longer runs, the shortest one is chosen whose rows cost at most this many times the cheapest row:
 /// every request in a run waits for all of it, and so do the requests behind it.
@@ -74,7 +74,7 @@ impl RunTimes {
         Self { times, cut_short: self.cut_short && other.cut_short }
     }
 
-    /// If a size has failed after smaller ones have run, the choice is among those.
+    /// If a run of `rows` rows has failed, keeps only the smaller sizes. A failure of a single row changes nothing.
     pub(crate) fn with_failed_size(mut self, rows: Option<usize>) -> Self {
         if let Some(rows) = rows.filter(|rows| *rows > 1) {
             self.times.truncate(rows.ilog2() as usize);
@@ -137,16 +137,16 @@ impl RunTimes {
         self.one_row().is_some_and(|one| self.cheapest_row() <= one.as_secs_f64() * WORTH_DOUBLING)
     }
 
-    /// Number of largest sizes in a row that did not make rows cheaper.
+    /// Number of sizes that were measured after the last one that made rows clearly cheaper.
     fn unimproved_sizes(&self) -> usize {
         let mut best = f64::INFINITY;
-        let mut fruitless = 0;
+        let mut unimproved = 0;
         for (rows, time) in self.sizes() {
             let row = per_row(rows, time);
-            fruitless = if row <= best * WORTH_DOUBLING { 0 } else { fruitless + 1 };
+            unimproved = if row <= best * WORTH_DOUBLING { 0 } else { unimproved + 1 };
             best = best.min(row);
         }
-        fruitless
+        unimproved
     }
 
     fn shortest_good_run(&self) -> usize {

@@ -1,12 +1,12 @@
 //! Load shedding: decides whether one more request may be queued, by limiting the time that a queue takes.
-//! Pure: the caller passes the time and the estimated wait.
+//! This module reads no clock: the caller passes the time and the estimated wait.
 //!
 //! A short burst is worth queueing. A permanent queue only makes every request late. So the limit is wide
 //! until it is reached, which shows an overload, and narrow from then on until refusals have nearly ceased.
 //! The narrow limit still keeps every instance busy, so no throughput is lost.
 //!
 //! The queue of a fast model grows beyond a burst whenever its core was stalled for a moment, by the host or
-//! by the loading of a version. The model catches up by itself, and gets the time for it.
+//! by the loading of a version. The model catches up by itself, so a longer queue is tolerated for a short time.
 
 use std::time::{Duration, Instant};
 
@@ -15,18 +15,17 @@ use super::wait_estimator::{Parallelism, shared_time};
 /// During an overload, this many requests may wait beyond the runs that keep the instances busy, since
 /// requests arrive unevenly.
 const OVERLOAD_REQUESTS: u32 = 10;
-/// Without an overload, this many requests may wait. Fast models allow more, enough for a closed loop with
-/// the number of callers that users usually try first. Slow models allow no more than occasionally wait for a
-/// model that is busy 90 % of the time.
+/// Without an overload, this many requests may wait. The queue of a model that is busy 90 % of the time occasionally
+/// gets this long.
 const BURST_REQUESTS: u32 = 36;
+/// More may wait if they take at most `FAST_BURST_MAX`. This is enough for the concurrency of a typical load test.
 const BURST_REQUESTS_OF_FAST: u32 = 64;
 const FAST_BURST_MAX: Duration = Duration::from_millis(250);
 /// Lower limits for very short runs, whose times matter less than the delays of the operating system's
 /// scheduler.
 const OVERLOAD_WAIT_MIN: Duration = Duration::from_millis(20);
 const BURST_MIN: Duration = Duration::from_millis(50);
-/// Longest time that a queue may need after its cores were stalled, and for how long it may exceed the limit
-/// for a burst.
+/// After a stall, the wait may exceed the burst limit and reach `BEHIND_MAX`, but only for `BEHIND_FOR_MAX`.
 const BEHIND_MAX: Duration = Duration::from_millis(250);
 const BEHIND_FOR_MAX: Duration = Duration::from_secs(1);
 /// Window over which the share of refusals is taken: the longer of this time and this many full runs.
@@ -148,13 +147,13 @@ impl LoadGate {
         }
         // No request has arrived since that window ended, for at least the length of another window.
         let was_quiet = now.saturating_duration_since(started) >= window.saturating_mul(2);
-        let goes_on = self.overloaded
+        let overload_continues = self.overloaded
             && !was_quiet
             && self.refused.saturating_mul(OVERLOAD_ENDS_ONE_IN) >= self.requested.max(1);
-        self.windows_overloaded = if goes_on { self.windows_overloaded.saturating_add(1) } else { 0 };
+        self.windows_overloaded = if overload_continues { self.windows_overloaded.saturating_add(1) } else { 0 };
         let is_trial =
             self.windows_overloaded >= WINDOWS_TO_TRIAL && self.windows_overloaded.is_power_of_two();
-        self.overloaded = goes_on && !is_trial;
+        self.overloaded = overload_continues && !is_trial;
         self.window_started = Some(now);
         self.requested = 0;
         self.refused = 0;
@@ -167,8 +166,8 @@ fn burst(full_run: Duration, parallelism: Parallelism) -> Duration {
     time_of(BURST_REQUESTS, full_run, parallelism).max(fast_burst_time).max(BURST_MIN)
 }
 
-/// Time for the run in progress, one that is ready for the next free instance, and this many requests of one
-/// row.
+/// Time to finish the run in progress, one more full run, and `requests` single-row requests. The last two are
+/// shared among the instances.
 fn time_of(requests: u32, full_run: Duration, parallelism: Parallelism) -> Duration {
     let max_rows = u32::try_from(parallelism.max_rows.max(1)).unwrap_or(u32::MAX);
     let requests_time = shared_time(full_run.saturating_mul(requests) / max_rows, parallelism);

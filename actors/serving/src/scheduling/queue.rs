@@ -1,6 +1,6 @@
 //! The bounded queue of one version. It is separate from the actors' mailboxes, which are unbounded, and outlives the
 //! instances that take requests from it. A class is a priority level, and a copy is a request duplicated for a shadow
-//! version. An instance is one loaded copy of a version's model.
+//! version. An instance holds the version's model in memory and runs it.
 
 mod parking;
 mod refusals;
@@ -57,7 +57,7 @@ pub(crate) struct Arrival {
 pub(crate) enum ArrivalKind {
     /// A caller's request, subject to every limit.
     Requested,
-    /// A further part of an accepted request, limited only by its own deadline and timeout.
+    /// A further part of an accepted request that was split. It is limited only by its own deadline and timeout.
     Part,
     /// A request from this node that tests whether the queue works. Always accepted and not counted.
     Probe,
@@ -449,7 +449,7 @@ impl RequestQueue {
             }
             let batch = self.take_live(&mut state, limits);
             if !batch.is_empty() {
-                // The requests that are left may have woken this thread too.
+                // This thread may have consumed the wake-up of requests that are still waiting, so pass it on.
                 parking::wake_one_if_needed(state);
                 return TakeResult::Batch(batch);
             }
@@ -629,8 +629,8 @@ fn pause_for_more(state: &State, limits: BatchLimits) -> Option<Duration> {
     Some(until.saturating_duration_since(now)).filter(|left| !left.is_zero())
 }
 
-/// Requests that have never run may be run by another node. A request that has run may have broken this node,
-/// so it must not be passed on.
+/// Requests that have never run get `Unavailable`, so another node may run them. A request that has run may have
+/// caused the failure, so it gets `Internal` and is not passed on.
 fn refuse_all(jobs: Vec<QueuedRequest>, reason: &str) {
     for job in jobs {
         let has_run = job.alone || job.lost_instances > 0;

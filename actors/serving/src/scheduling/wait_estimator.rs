@@ -1,4 +1,4 @@
-//! Estimates the wait of a request from the measured times of runs by size. Pure: the caller passes all
+//! Estimates the wait of a request from the measured times of runs by size. The caller passes all
 //! events and times.
 
 use std::collections::VecDeque;
@@ -117,7 +117,7 @@ impl WaitEstimator {
         Some(full_run.saturating_mul(rounds).saturating_add(first))
     }
 
-    /// Time until `index` instances are free and one more becomes free.
+    /// Time until `index + 1` instances are free.
     fn free_in(&self, index: usize, instances: usize, now: Instant) -> Duration {
         let idle = instances.saturating_sub(self.due.len());
         let due = index.checked_sub(idle).and_then(|busy| self.due.get(busy));

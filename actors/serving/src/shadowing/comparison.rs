@@ -1,4 +1,4 @@
-//! Compares the response of a shadow with the live one, output by output. Pure.
+//! Compares the response of a shadow with the live one, output by output.
 //!
 //! Outputs agree only if they have the same type and shape, and satisfy their rule:
 //!
@@ -176,7 +176,7 @@ fn difference(
     let row_len = row_length(live.shape);
     match rule {
         Agreement::Ignore => None,
-        // Equal bytes agree under every rule, unless they contain a NaN or a row that is not a distribution.
+        // Only this rule can accept equal bytes at once. The others reject a NaN even if both responses have it.
         Agreement::Exact if live_raw == shadow_raw => None,
         Agreement::Exact => pair.first_unequal(),
         Agreement::Tolerance { absolute_nano, relative_nano } => {
@@ -190,7 +190,7 @@ fn difference(
     }
 }
 
-/// Floats of two widths are compared in the narrower one.
+/// Converts a tensor to FP32, so that FP32 and FP64 outputs can be compared. `None` for all other types.
 fn in_single_precision<'a>(tensor: &MessageTensor<'a>) -> Option<MessageTensor<'a>> {
     let raw = match tensor.data_type()? {
         DataType::Fp32 => tensor.raw.clone()?,

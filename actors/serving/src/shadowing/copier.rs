@@ -1,6 +1,6 @@
 //! Runs the request copies for shadows on a separate thread with the lowest priority, so that a core of the
-//! data plane never waits for it. Versions that run on the cores run on this thread instead. All other
-//! versions run copies from their own queue, after every request.
+//! data plane never waits for it. A version that normally runs directly on those cores runs its copies on this
+//! thread. Any other version takes copies from its own queue, once no live request waits there.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -55,7 +55,7 @@ pub(super) struct Copier {
     pub(super) node_is_busy: Arc<AtomicBool>,
     /// Maximum number of copies of one shadow that run at the same time.
     pub(super) concurrency: usize,
-    /// Longest time until a copy is taken up, and again until its run has begun.
+    /// Longest time that a copy may wait for the copier. It may then wait as long again for its run to begin.
     pub(super) deadline: Duration,
     /// Number of data-plane cores.
     pub(super) cores: usize,
@@ -95,7 +95,7 @@ impl Copier {
             }
         }
         queues.sort().iter().for_each(|copy| self.drop_copy(copy, DropReason::Stopped));
-        while let Some(copy) = queues.next(|_| true) {
+        while let Some(copy) = queues.next(|_any_shadow| true) {
             self.drop_copy(&copy, DropReason::Stopped);
         }
     }
@@ -324,7 +324,7 @@ impl Drop for RunningGuard {
     }
 }
 
-/// Counts one of a limited number on this thread, until it is dropped.
+/// A permit that increments a bounded thread-local counter, and decrements it when dropped.
 struct CountGuard(&'static thread::LocalKey<Cell<usize>>);
 
 impl CountGuard {

@@ -95,7 +95,7 @@ impl ExampleRing {
 }
 
 fn oldest(by_shadow: &HashMap<VersionId, ExampleRing>) -> Option<(VersionId, &ExampleRing)> {
-    by_shadow.iter().min_by_key(|(_, kept)| kept.newest_at).map(|(shadow, kept)| (*shadow, kept))
+    by_shadow.iter().min_by_key(|(_, ring)| ring.newest_at).map(|(shadow, ring)| (*shadow, ring))
 }
 
 impl ShadowExamples {
@@ -118,11 +118,11 @@ impl ShadowExamples {
         {
             by_shadow.remove(&oldest);
         }
-        let kept = by_shadow.entry(shadow).or_default();
-        kept.newest_at = Some(now);
-        kept.examples.push_back(example);
-        while kept.examples.len() > self.max_each {
-            kept.examples.pop_front();
+        let ring = by_shadow.entry(shadow).or_default();
+        ring.newest_at = Some(now);
+        ring.examples.push_back(example);
+        while ring.examples.len() > self.max_each {
+            ring.examples.pop_front();
         }
     }
 
@@ -132,7 +132,7 @@ impl ShadowExamples {
         }
         let by_shadow = self.by_shadow.lock();
         match by_shadow.get(&shadow) {
-            Some(kept) => kept.examples.len() < self.max_each || kept.may_replace(now),
+            Some(ring) => ring.examples.len() < self.max_each || ring.may_replace(now),
             None => {
                 by_shadow.len() < SHADOWS_MAX || oldest(&by_shadow).is_some_and(|(_, it)| it.may_replace(now))
             }
@@ -142,7 +142,7 @@ impl ShadowExamples {
     /// The newest examples that `wanted` accepts, newest first, `limit` at most.
     pub fn newest(&self, wanted: impl Fn(&ShadowExample) -> bool, limit: usize) -> Vec<ShadowExample> {
         let by_shadow = self.by_shadow.lock();
-        let all = by_shadow.values().flat_map(|kept| &kept.examples);
+        let all = by_shadow.values().flat_map(|ring| &ring.examples);
         let mut found: Vec<ShadowExample> = all.filter(|example| wanted(example)).cloned().collect();
         drop(by_shadow);
         found.sort_by_key(|example| std::cmp::Reverse(example.compared_unix_micros));
@@ -152,10 +152,10 @@ impl ShadowExamples {
 
     /// Returns the number of examples that were removed.
     pub(crate) fn remove(&self, is_unwanted: impl Fn(&ShadowExample) -> bool) -> usize {
-        let remove = |kept: &mut ExampleRing| {
-            let before = kept.examples.len();
-            kept.examples.retain(|example| !is_unwanted(example));
-            before - kept.examples.len()
+        let remove = |ring: &mut ExampleRing| {
+            let before = ring.examples.len();
+            ring.examples.retain(|example| !is_unwanted(example));
+            before - ring.examples.len()
         };
         self.by_shadow.lock().values_mut().map(remove).sum()
     }

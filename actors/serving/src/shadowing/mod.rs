@@ -52,7 +52,7 @@ pub struct ShadowLimits {
     pub queue_bytes_max: u64,
     /// Maximum number of copies of one shadow that run at the same time.
     pub concurrency: usize,
-    /// Longest time until a copy is taken up, and again until its run begins.
+    /// Longest time that a copy may wait for the copier. It may then wait as long again for its run to begin.
     pub deadline: Duration,
     /// Number of examples of disagreement for each shadow; 0 for none.
     pub examples_max: usize,
@@ -132,7 +132,7 @@ impl Shadowing {
         routed: &Routed,
         context: &RequestContext<'_>,
         facts: &RunFacts,
-        lacking: &[SkippedShadow],
+        skipped_shadows: &[SkippedShadow],
     ) -> Option<Box<PendingCopies>> {
         if routed.model.shadows.is_empty() {
             return None;
@@ -142,9 +142,10 @@ impl Shadowing {
             shadow.version.id != routed.version.id && shadow.picks(attributes, &routed.decision)
         });
         let mut shadows: Vec<_> = picked.cloned().collect();
-        // A shadow that is missing a looked-up input gets no copy. That is its error, unless the store is down.
+        // A shadow that is missing a looked-up input gets no copy. This counts as an error of the shadow, unless the
+        // feature store is down.
         shadows.retain(|shadow| {
-            let missing_inputs = || lacking.iter().filter(|skipped| skipped.version == shadow.version.id);
+            let missing_inputs = || skipped_shadows.iter().filter(|skipped| skipped.version == shadow.version.id);
             if missing_inputs().any(|skipped| !skipped.is_outage) {
                 let key = CellKey { version: shadow.version.id, epoch: routed.decision.epoch.get() };
                 self.sink.recorder.count(key, ShadowCell::failed);

@@ -64,7 +64,7 @@ pub(crate) struct PendingCopies {
 
 impl PendingCopies {
     /// Counts the copies of a request whose response does not fit the signature. No shadow can give that response, so
-    /// they disagree, unless the request did not fit either.
+    /// they count as disagreements. If the request did not fit the signature either, they count as dropped instead.
     pub(crate) fn count_as_incomparable(&self, decision: &Decision) {
         for shadow in &self.shadows {
             let key = CellKey { version: shadow.version.id, epoch: decision.epoch.get() };

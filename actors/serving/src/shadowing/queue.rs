@@ -132,8 +132,8 @@ impl<T: QueuedCopy> ShadowQueues<T> {
         Self { inbox, by_shadow: BTreeMap::new(), last: None }
     }
 
-    /// Empties the inbox and returns the refused copies: if several shadows have copies waiting, none may use
-    /// more than its share of the queue.
+    /// Moves the copies from the inbox to the queues of their shadows, and returns those that do not fit. The shadows
+    /// that have copies waiting get equal shares of the capacity.
     pub(super) fn sort(&mut self) -> Vec<T> {
         let mut refused = Vec::new();
         for copy in self.inbox.take_new() {

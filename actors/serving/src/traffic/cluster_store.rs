@@ -1,7 +1,8 @@
-//! Saves this node's copy of the cluster's traffic counts (`CountsReplica`) in a file: a snapshot, followed by updates. Each
-//! message has its length and a CRC32C before it, so a torn tail is noticed and left out. All calls block.
+//! Saves this node's copy of the cluster's traffic counts (`CountsReplica`) in a file: a snapshot, followed by updates.
+//! Each message has its length and a CRC32C before it, so a torn tail is noticed and left out. All calls block.
 //!
-//! The file is synced only when it is rewritten and at a stop. Any copy is correct, however old.
+//! The file is synced only when it is rewritten and when the node stops. A crash may lose the newest updates, which
+//! leaves an older but still valid copy.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -60,7 +61,7 @@ impl CountsFile {
         (Self { path, cluster_id, saved: replica.position(), tail: None }, replica)
     }
 
-    /// Brings the file up to date. The replica is not locked while it is written.
+    /// Appends the new updates, or else replaces the file with a snapshot. The replica is unlocked during the write.
     pub(crate) fn save(
         &mut self,
         replica: &Mutex<CountsReplica>,

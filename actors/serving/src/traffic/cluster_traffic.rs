@@ -1,12 +1,12 @@
 //! The counts of the whole cluster, on which gates and alerts decide. Reports may be lost, repeated or overtaken, but
-//! each request is counted once. Times are on the clock of [`super::holder`]. Pure. A boot is one run of a node's
+//! each request is counted once. Times are on the clock of [`super::holder`]. A boot is one run of a node's
 //! process. A gate is a condition on a metric that a rollout checks.
 //!
 //! Counts are cumulative since the node's boot. When a node restarts or is removed, its counts are added to those
-//! of all boots that have ended. Windows get the difference between a node's new and previous counts. So any copy is
-//! correct, however old: the next report of each node fills the gap exactly once.
+//! of all boots that have ended. Windows, which count recent periods, get the difference between a node's new and
+//! previous counts. So an outdated replica of these counts catches up exactly with the next report of each node.
 //!
-//! The leader turns a report into an update, and every copy applies that.
+//! The leader turns a report into an update, and every replica applies that update.
 
 pub(super) mod parts;
 
@@ -27,7 +27,7 @@ use super::stage_traffic::stage_starts;
 use super::{CellKey, Counts, Ledger, TrafficCell};
 use crate::traffic::shadow_cells::ShadowCell;
 
-/// Reports that describe the same drop disagree about its time by less than this.
+/// A drop is a loss of counts for lack of capacity. Reported drop times that are this close mean the same drop.
 const SAME_DROP_WITHIN: Duration = Duration::from_secs(2);
 
 /// The newest counts of a member's boot.
@@ -59,7 +59,7 @@ pub struct ClusterTraffic {
     log_index: u64,
 }
 
-/// A report is older or repeated, or has only the changes since one that is not the newest here.
+/// A report cannot be applied: it is outdated or repeated, or it builds on another report than the newest one here.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct StaleReport;
 
@@ -256,11 +256,12 @@ impl ClusterTraffic {
         };
         let by_node = self.by_node.iter().map(part).collect();
         let ended = self.ended.for_model(model_id);
-        Self { by_node, ended, ..Self::default() }.to_wire(|_| None)
+        let no_other_sections = |_: NodeId| None;
+        Self { by_node, ended, ..Self::default() }.to_wire(no_other_sections)
     }
 
     /// One report per node. The first also has the counts of ended boots, since readers of every release add up all
-    /// reports. `without_counts` returns the other sections.
+    /// reports. `without_counts` returns a node's report with its other sections, to which the counts are added.
     pub fn to_wire(&self, without_counts: impl Fn(NodeId) -> Option<NodeReport>) -> Vec<NodeReport> {
         let mut ended = Some(&self.ended);
         let to_wire = |(node_id, known): (&NodeId, &RunningBoot)| {

@@ -15,7 +15,7 @@ use starling_domain::{Rollout, State};
 use starling_proto::peer::node_report::Exposures as WireExposures;
 
 /// Maximum number of sets of units over all A/B tests, one for each period of equal weights. Each takes 125
-/// KB once a million units have arrived. Further sets are dropped, and A/B tests wait.
+/// KB once a million units have arrived. Further sets are dropped, and A/B tests then postpone their decisions.
 pub const SETS_MAX: usize = 512;
 /// Largest size of a set in a report.
 const SET_BYTES_MAX: usize = 160_000;
@@ -67,7 +67,7 @@ impl Exposures {
             return;
         }
         let tests: HashMap<u64, &Arc<Rollout>> =
-            state.rollouts.active().filter_map(with_model(state)).collect();
+            state.rollouts.active().filter_map(ab_test_with_model_id(state)).collect();
         for (model_id, test) in &tests {
             let route = |epoch: u64| RouteEpoch { model_id: *model_id, epoch };
             for pair in test.epochs.windows(2) {
@@ -123,7 +123,7 @@ impl Exposures {
 }
 
 /// Maps a rollout to its model's id if it is an A/B test.
-fn with_model(state: &State) -> impl Fn(&Arc<Rollout>) -> Option<(u64, &Arc<Rollout>)> {
+fn ab_test_with_model_id(state: &State) -> impl Fn(&Arc<Rollout>) -> Option<(u64, &Arc<Rollout>)> {
     |rollout| {
         let model = state.models.get(rollout.spec.model.as_str())?;
         matches!(rollout.spec.strategy, Strategy::AbTest(_)).then_some((model.id, rollout))

@@ -1,6 +1,5 @@
 //! This node's counts and metrics of the last three days, for plots. Time buckets are one minute long, and are merged
-//! into ten minutes once they are old. They are aligned across nodes, and survive restarts. Pure. A `HistoryBucket` is one time
-//! bucket.
+//! into ten minutes once they are old. They are aligned across nodes, and survive restarts.
 //!
 //! Alerts use [`super::windows`] instead, which use a monotonic clock.
 
@@ -23,7 +22,7 @@ const TEN_MINUTES_S: u64 = 600;
 /// Plots that go back further are made of time buckets of ten minutes.
 const MINUTES_KEPT_S: u64 = 3 * 3_600;
 const TENS_KEPT_S: u64 = 72 * 3_600;
-/// The newest step of a plot has been over for this long, so that every node has counted it.
+/// A plot includes a step only once it has been over for this long, so that every node has counted it.
 const SETTLED_AFTER_S: u64 = 5;
 const POINTS_MIN: u64 = 2;
 const POINTS_MAX: u64 = 720;
@@ -103,7 +102,7 @@ impl TrafficHistory {
         }
     }
 
-    /// Records the state of the machine and of streams. The last of a minute counts.
+    /// Records the state of the machine and of streams. Only the last state within each minute is kept.
     fn record(&mut self, report: &NodeReport) {
         self.open.machine = report.machine;
         let progress = report.work.iter().flat_map(|work| &work.progress);

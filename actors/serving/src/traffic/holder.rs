@@ -1,8 +1,8 @@
 //! One node's copy of the cluster's counts. The leader numbers its updates, and the voters apply them in that order.
-//! A copy that has missed one is replaced as a whole. Pure.
+//! A copy that has missed one is replaced as a whole.
 //!
-//! Windows need a clock of their own, because log time falls back after a restart and wall clocks jump. It continues
-//! from the leader's last message.
+//! Windows (counts of recent periods) need a clock of their own, because the time of the Raft log falls back after a
+//! restart and wall clocks jump. Each copy sets this clock from the leader's last message.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -57,7 +57,7 @@ pub(crate) struct CountsReplica {
     leads: bool,
     recent: VecDeque<CountsUpdate>,
     recent_bytes: usize,
-    /// The time of the windows at one moment.
+    /// The value to which the windows' clock was last set, and when that was.
     clock: (Duration, Instant),
 }
 
@@ -143,8 +143,9 @@ impl CountsReplica {
         Ok(())
     }
 
-    /// Takes the counts of a report, as the leader. Returns false if they are stale, or the node is not a member: its
-    /// counts may have been added to the ended ones. `state` has this `index`, and is no older than at the last call.
+    /// Takes the counts of a report, as the leader. Returns false if the report is stale. Also returns false if the
+    /// node is not a member, because its counts may already be in the total of ended processes. `index` is the Raft log
+    /// index of `state`, which must be no older than at the last call.
     pub(crate) fn accept(
         &mut self,
         report: &NodeReport,
@@ -161,7 +162,7 @@ impl CountsReplica {
         true
     }
 
-    /// Frees counts that are no longer needed. The leader also ends the boots of removed nodes.
+    /// Frees counts that are no longer needed. The leader also marks the counts of removed nodes as final.
     pub(crate) fn tidy(&mut self, term: u64, (state, index): (&State, u64), now: Instant) {
         let ended_nodes = self.traffic.removed_nodes(state);
         if self.leads_in(term) && !ended_nodes.is_empty() {
@@ -199,7 +200,7 @@ impl CountsReplica {
         }
     }
 
-    /// The updates that bring a copy from there to here; `None` if it needs a snapshot.
+    /// The updates that bring a copy from position `known` to that of this copy; `None` if it needs a snapshot.
     pub(crate) fn updates_after(&self, known: Position) -> Option<Vec<CountsUpdate>> {
         let behind = usize::try_from(self.position.number.checked_sub(known.number)?).ok()?;
         let mut updates = self.recent.range(self.recent.len().checked_sub(behind)?..).peekable();

@@ -48,7 +48,7 @@ pub(crate) struct VersionMetrics {
     key: VersionKey,
 }
 
-/// The series of a version that has had a request. They take over sixty lines of a scrape.
+/// The series of a version that has had a request. They are created lazily, as they add over sixty lines to a scrape.
 pub(crate) struct RequestSeries {
     pub queue_seconds: Histogram,
     pub compute_seconds: Histogram,
@@ -142,7 +142,7 @@ impl InferenceMetrics {
         self.refusals.with_label_values(&["", "", Overload::Memory.as_str()])
     }
 
-    /// Counter for the sessions of a version.
+    /// The counter that a version's sessions increment when they truncate a text.
     pub(crate) fn texts_cut(&self, key: &VersionKey) -> IntCounter {
         self.texts_cut.with_label_values(&[key.model.as_str(), key.ordinal.to_string().as_str()])
     }

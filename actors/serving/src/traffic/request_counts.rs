@@ -51,7 +51,9 @@ impl RequestCounts {
         let epoch = routed.decision.epoch.get();
         let key = CellKey { version, epoch };
         let Some(unit) = routed.decision.arm else {
-            return self.directed.record_with(key, outcome, lookups, false);
+            // Rollouts do not compare these latencies, so stream batches need not be told apart.
+            let is_in_stream_batch = false;
+            return self.directed.record_with(key, outcome, lookups, is_in_stream_batch);
         };
         self.drawn.record_with(key, outcome, lookups, routed.is_in_stream_batch);
         // A failed request counts too, as a request that earned no reward.
@@ -153,7 +155,8 @@ impl<'a> CountGuard<'a> {
         if let Some(group) = &self.group {
             let ended =
                 EndedRequest { routed: self.routed.clone(), ending: outcome, lookups: self.lookups, code };
-            if self.counts.held.hold(group, ended, 1, Instant::now()).is_none() {
+            let is_deferred = self.counts.held.hold(group, ended, 1, Instant::now()).is_none();
+            if is_deferred {
                 return;
             }
         }

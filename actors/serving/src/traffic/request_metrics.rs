@@ -189,7 +189,7 @@ impl RequestMetrics {
             return;
         }
         let _changing = self.changing.lock();
-        // A newer version with the same names shares the series.
+        // Remove handles by name and not by id, because a newer version with the same names shares the series.
         let mut kept = HashMap::clone(&self.by_version.load());
         kept.retain(|_, metrics| !ended.contains(&[metrics.model.as_str(), &metrics.label]));
         self.by_version.store(Arc::new(kept));

@@ -193,8 +193,8 @@ impl RunStatistics {
 
     fn oversize_run(&self, phases: &Phases, rows: usize) {
         let mut oversize = self.oversize.lock();
-        let known = oversize.contains_key(&rows) || oversize.len() < OVERSIZES_MAX;
-        let counted_as = if known { rows } else { oversize.keys().next_back().copied().unwrap_or(rows) };
+        let has_slot = oversize.contains_key(&rows) || oversize.len() < OVERSIZES_MAX;
+        let counted_as = if has_slot { rows } else { oversize.keys().next_back().copied().unwrap_or(rows) };
         oversize.entry(counted_as).or_default().add(phases);
     }
 

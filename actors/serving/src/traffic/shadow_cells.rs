@@ -151,8 +151,8 @@ impl ShadowCell {
 
     fn add_output(&mut self, name: &str, count: OutputCount) {
         let name = truncate_name(name);
-        let own = self.outputs.contains_key(name) || self.outputs.len() < OUTPUTS_MAX;
-        let name = if own { name } else { FURTHER_OUTPUTS };
+        let is_counted_separately = self.outputs.contains_key(name) || self.outputs.len() < OUTPUTS_MAX;
+        let name = if is_counted_separately { name } else { FURTHER_OUTPUTS };
         let known = match self.outputs.get_mut(name) {
             Some(known) => known,
             None => self.outputs.entry(name.to_owned()).or_default(),
@@ -260,7 +260,7 @@ pub struct ShadowRecorder {
 }
 
 impl ShadowRecorder {
-    /// Counts on the copier's thread.
+    /// Applies `count` to the cell of `key`. Meant for the copier, the thread that runs the copies.
     pub fn count(&self, key: CellKey, count: impl FnOnce(&mut ShadowCell)) {
         if let Some(cell) = self.ledger.lock().cell(key) {
             count(cell);

@@ -48,7 +48,7 @@ impl CopyCounts {
         self.live_latency.merge(&other.live_latency);
     }
 
-    /// The copies counted since `before`, an earlier reading.
+    /// The copies counted since `before`, an earlier state of these counts.
     #[must_use]
     pub fn without(&self, before: &Self) -> Self {
         Self {
@@ -133,6 +133,7 @@ impl Traffic {
 /// The last is `u64::MAX` while the rollout runs, and both are if it has no epoch yet.
 pub fn stage_epochs(rollout: &Rollout) -> (u64, u64) {
     let Some(newest) = rollout.epochs.last() else { return (u64::MAX, u64::MAX) };
+    // The epochs of one stage have the same `stratum`, which is 0 for the first stage.
     let stage = rollout.epochs.iter().rev().take_while(|known| known.stratum == newest.stratum);
     let mut first = newest.epoch.get();
     let mut count = 0;

@@ -1,5 +1,5 @@
 //! Counts in intervals of time: fine ones for the last minute, and coarse ones for the last three days. Times are
-//! counted from any fixed moment. Pure.
+//! counted from any fixed moment.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -131,6 +131,7 @@ impl<K: Ord + Copy> Tier<K> {
         }
     }
 
+    /// Removes the buckets before `oldest`, and clears the latencies of those before `latency_start`.
     fn forget(&mut self, oldest: Duration, latency_start: Duration) {
         self.buckets = self.buckets.split_off(&oldest);
         if self.latency_kept.is_zero() {

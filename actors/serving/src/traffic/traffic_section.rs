@@ -139,7 +139,7 @@ impl TrafficSection {
         (status.is_leader && self.holder.lock().leads_in(status.term)).then_some(status.term)
     }
 
-    /// Whether this node or its copy has counted any request.
+    /// Whether there is any request in this node's own counts, or in its replica of the cluster's counts.
     pub(crate) fn has_requests(&self) -> bool {
         self.read() != Ledgers::default() || self.holder.lock().traffic().has_requests()
     }
@@ -153,7 +153,8 @@ impl TrafficSection {
         self.wanted_windows().into_iter().map(|over| traffic.window(now, over, only_model)).collect()
     }
 
-    /// If a reading is due, adds it to the windows and the history, and returns the windows. Otherwise returns none.
+    /// If the windows are due for an update, refreshes the queue times in `ledgers`, adds the new counts to the windows
+    /// and the history, and returns the windows to report. Otherwise returns an empty list.
     fn due_windows(&self, ledgers: &mut Ledgers) -> Vec<Window> {
         let now = Instant::now();
         let mut windows = self.windows.lock();
@@ -170,7 +171,7 @@ impl TrafficSection {
         self.windows_of_nodes().into_iter().map(|over| windows.to_wire(now, over)).collect()
     }
 
-    /// Adds the units of A/B tests that the leader does not know yet, and returns them.
+    /// Adds to the report the A/B test units (such as users) that the leader does not know yet, and returns them.
     pub(crate) fn add_units(&self, report: &mut NodeReport, leader: NodeId) -> Vec<Exposures> {
         report.exposures = self.requests.exposures.unsent_to(leader, &self.consensus.applied().state);
         report.exposures.clone()

@@ -1,5 +1,6 @@
 //! Recent requests of this node by version, in windows from a minute to three days. Autoscaling and plots use
-//! them, and alerts do while the cluster has a node of an older release. Pure.
+//! them. Alerts also use them while the cluster has a node of an older release. The windows are filled from readings,
+//! which are periodic snapshots of the node's cumulative counts.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -135,7 +136,8 @@ impl Windows {
     /// Adds the difference since the last reading, and returns it with the time that has passed.
     pub fn mark(&mut self, now: Instant, ledgers: Ledgers) -> Option<(Duration, ByVersion)> {
         let new_counts = ledgers.since(&self.ledgers);
-        let marked = self.marked.replace((self.marked.map_or(now, |(first, _)| first), now));
+        let first_reading = self.marked.map_or(now, |(first, _)| first);
+        let marked = self.marked.replace((first_reading, now));
         self.ledgers = ledgers;
         // The time of requests before the first reading is unknown.
         let (first, last) = marked?;

@@ -37,7 +37,7 @@ use crate::traffic::run_statistics::FailureCounts;
 use crate::versions::request_timer::RequestTimer;
 
 /// Longest time of a load, which reads a file, maps it and runs the model a few times. A load that takes
-/// longer hangs.
+/// longer is assumed to hang.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(600);
 /// Longest time of an unload, which waits for the longest queue of the slowest runs.
 const UNLOAD_TIME_MAX: Duration = Duration::from_secs(600);
@@ -82,7 +82,7 @@ impl LoadedVersion {
         Ok(answer)
     }
 
-    /// Drops the caller's request that health probes repeat. Returns whether there was one.
+    /// Health probes may repeat a saved request of a client. Drops that request, and returns whether there was one.
     pub(crate) fn drop_probe_request(&self) -> bool {
         self.version.liveness.drop_caller_request()
     }
@@ -138,8 +138,8 @@ impl LoadedVersion {
     }
 
     /// Answers a copy of a request for a shadow. Errors are those of [`LoadedVersion::infer`]; `Overloaded`
-    /// also comes if a request waits. If the thread of the copier calls this, a version that runs on the
-    /// cores runs on that thread instead.
+    /// also comes if a request waits. A version that normally runs on the data-plane cores runs on the calling thread,
+    /// if that is the thread for shadow copies.
     pub(crate) async fn infer_copy(
         &self,
         request: ModelInferRequest,
@@ -186,7 +186,8 @@ impl LoadedVersion {
         }
     }
 
-    /// Returns true if the version lacks an instance that only its setting `instances` can give it.
+    /// Records how busy the instances are, if the version can add instances by itself. If it cannot, returns whether
+    /// it needs another one, which the user must add with the setting `instances`.
     pub(crate) fn note_use(&self, used: &InstanceUse, now: Instant) -> bool {
         let ServedVersion { plan, local_instances, extra_instances, .. } = &*self.version;
         if plan.may_add_instances {
@@ -387,7 +388,8 @@ impl VersionHost {
     /// Starts the supervision tree on the tokio runtime of the caller, with the usual bounds for queues.
     /// Every version gets dedicated instances.
     pub async fn start(runtime: EngineContext, registry: &prometheus::Registry) -> Result<Self, InferError> {
-        Self::start_with(runtime, registry, QueueDefaults::default(), 0, None).await
+        let data_plane_cores = 0;
+        Self::start_with(runtime, registry, QueueDefaults::default(), data_plane_cores, None).await
     }
 
     /// Starts the supervision tree for a data plane with this number of `cores`. The `queue_defaults` apply

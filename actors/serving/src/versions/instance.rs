@@ -1,5 +1,5 @@
-//! Supervises one instance: an actor that limits the time of its runs. The actor ends with the instance, and the
-//! instance with the actor, and no request is lost by it. An instance is one loaded copy of a version's model.
+//! Supervises one instance: an actor that limits the time of its runs. An instance is one loaded copy of a version's
+//! model. If either the actor or the instance ends, so does the other, and its requests are requeued or answered.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

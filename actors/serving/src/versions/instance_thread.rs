@@ -20,9 +20,9 @@ use super::worker::{BatchWorker, StopReason};
 use crate::scheduling::queue::Parked;
 use crate::scheduling::run_slot::RunSlot;
 
-/// Starts the threads of all instances of a host, on a thread of its own. A new thread inherits the priority
-/// of the one that starts it, and the copies for shadows come from a thread with the lowest. An actor would
-/// make requests wait for whatever else runs on its runtime.
+/// Starts the threads of all instances of a host, on a thread of its own. Requests cannot start them directly: a new
+/// thread inherits the priority of its parent, and shadow requests come from a thread with the lowest priority. If an
+/// actor started them, requests would wait for whatever else runs on its runtime.
 #[derive(Clone)]
 pub(crate) struct ThreadStarter(mpsc::Sender<Arc<InstanceThread>>);
 
@@ -44,7 +44,7 @@ pub(super) struct InstanceThread {
     actor: ActorRef<InstanceMessage>,
     /// `None` while a thread uses the session, and until it is opened.
     session: Mutex<Option<OpenSession>>,
-    /// Briefly two, if the next thread starts before the last one has ended.
+    /// Number of threads of this instance. It is briefly two if the next thread starts before the last one has ended.
     threads: AtomicUsize,
 }
 
@@ -149,6 +149,7 @@ impl InstanceThread {
             plan.runtime.processes = ProcessGroups::default();
         }
         let options = plan.session_options(self.lifecycle.device);
+        // While this guard lives, a crash on this thread is attributed to the version.
         let _at_work = self.version.suspect.is_working();
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let mut session = plan.open(&options)?;

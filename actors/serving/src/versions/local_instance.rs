@@ -3,7 +3,7 @@
 //! which receives requests.
 //!
 //! A local instance belongs to one thread and is normally uncontended. If the session is in use by another
-//! thread, the request takes the ordinary queue.
+//! thread, the request takes the ordinary queue, which instances with dedicated threads serve.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicUsize;
@@ -77,6 +77,7 @@ impl LocalInstance {
                 Turn::Over => break,
             }
         }
+        // If the request is still waiting, move it to the queue of the dedicated instances.
         if ticket.give_up() {
             return version.queue.answer(arrival).await;
         }

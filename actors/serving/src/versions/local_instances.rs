@@ -86,8 +86,8 @@ impl LocalInstances {
         })
     }
 
-    /// The local instance of the calling core, if the thread is one, and the counter for its slow runs, which
-    /// the copier lacks.
+    /// The local instance of the calling thread, if it has one, and the counter of slow runs. The counter is `None` for
+    /// the copier, whose run times are not representative.
     fn here(&self) -> Option<(&LocalInstance, Option<&SlowRuns>)> {
         if self.closed.load(Relaxed) {
             return None;
@@ -103,9 +103,9 @@ impl LocalInstances {
         version: &ServedVersion,
         arrival: &Arrival,
     ) -> Result<TimedResponse, InferError> {
-        let is_usual = self.slow_runs.accepted || version.usual_size.has(&arrival.request);
+        let may_run_here = self.slow_runs.accepted || version.usual_size.has(&arrival.request);
         match self.here() {
-            Some((instance, slow_runs)) if is_usual => {
+            Some((instance, slow_runs)) if may_run_here => {
                 self.watch_signal.request();
                 instance.answer(version, slow_runs, arrival).await
             }
@@ -119,8 +119,8 @@ impl LocalInstances {
         self.watch_signal.on_use(call);
     }
 
-    /// Returns, after a check, whether another one is needed soon. If not, the next request calls the
-    /// callback.
+    /// Whether [`Self::watch`] must be called again soon. If not, the next request calls the callback that was set with
+    /// [`Self::on_use`].
     pub(crate) fn needs_check(&self) -> bool {
         self.watch_signal.needs_check(self.are_busy())
     }
@@ -148,23 +148,23 @@ impl LocalInstances {
         broken
     }
 
-    /// Runs even if the local instances are closed, because several cores may have been in such a run.
+    /// Called even after the local instances are closed, because other cores may still be stuck in long runs.
     fn end_long_runs(&self, version: &ServedVersion) {
         let max_run_time = version.plan.max_run_time();
-        let is_over =
+        let has_exceeded =
             |instance: &LocalInstance, limit| instance.slot.running_for().is_some_and(|time| time > limit);
         let (cores, copier) = self.instances.split_at(self.cores.min(self.instances.len()));
         // The copier's thread yields to others, so any of its runs may take long. Dedicated instances do not
         // yield: they run these copies again, and all later ones, and can measure them.
         for instance in copier {
-            if is_over(instance, max_run_time.min(COPY_RUN_TIME_MAX)) {
+            if has_exceeded(instance, max_run_time.min(COPY_RUN_TIME_MAX)) {
                 version.queue.adopt(instance.slot.close());
             }
         }
         for instance in cores {
             instance.slot.end_abandoned_run();
             if self.slow_runs.accepted {
-                if is_over(instance, max_run_time) {
+                if has_exceeded(instance, max_run_time) {
                     version.queue.adopt(version.after_ended_run(instance.slot.close()));
                     self.close(version, "a run had to be ended");
                 }

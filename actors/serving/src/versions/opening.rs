@@ -37,7 +37,7 @@ pub(super) struct OpenedVersion {
     pub example: Option<Arc<CheckedRequest>>,
 }
 
-/// If the file cannot be read, opening it reports the reason.
+/// Detects the kind of a model file. An unreadable file counts as ONNX; opening it later reports the error.
 pub(super) async fn kind_of(runtime: starling_engine::EngineContext, file: PathBuf) -> ModelKind {
     let kind = tokio::task::spawn_blocking(move || runtime.kind_of(&file).ok()).await;
     kind.ok().flatten().unwrap_or(ModelKind::Onnx)
@@ -58,7 +58,7 @@ pub(super) fn open_on_any(plan: &VersionPlan, devices: &[Device]) -> Result<Open
 /// Opens and times one session, copies what it shows into the plan, and then chooses the mode and the batch size.
 fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<OpenedVersion, String> {
     plan.check_settings()?;
-    let _at_work = CrashSuspect::new(&plan.key).is_working();
+    let _crash_attribution = CrashSuspect::new(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let options = plan.session_options(device);
         let mut session = plan.open(&options)?;
@@ -85,7 +85,7 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<OpenedVersion,
     let device = if session.is_compiled() { Device::Cpu } else { device };
     plan.input_rules = session.input_rules_with_categories(&plan.file);
     plan.mlflow_form = session.mlflow_form().map(str::to_owned);
-    // The push has checked the option `classes`.
+    // An error can be ignored, because the option `classes` was validated when the version was pushed.
     plan.classes = session.classes(&plan.file).unwrap_or_default();
     plan.engine_note = session.engine_note().map(str::to_owned);
     plan.packages = session.packages().map(str::to_owned);
@@ -182,7 +182,7 @@ fn open_local_instances(
         Some(session) => Ok(session),
         None => open_for_local_instance(plan, max_batch),
     };
-    // The copier gets a session if this costs no memory.
+    // The thread that runs shadow requests gets a session too, if it can share one and so needs no more memory.
     let for_copies = usize::from(shared.is_some());
     let sessions = (0..plan.cores + for_copies).map(one_more).collect::<Result<_, _>>()?;
     let may_be_slow = plan.settings.mode == InstanceMode::Local;
@@ -191,7 +191,7 @@ fn open_local_instances(
 }
 
 pub(super) fn open_for_local_instance(plan: &VersionPlan, max_batch: usize) -> Result<ModelSession, String> {
-    let _at_work = CrashSuspect::new(&plan.key).is_working();
+    let _crash_attribution = CrashSuspect::new(&plan.key).is_working();
     let opened = catch_unwind(AssertUnwindSafe(|| {
         let mut session = plan.open(&SessionOptions::INSPECTION)?;
         warm_up_another(&mut session, max_batch, plan.max_run_time());

@@ -66,7 +66,7 @@ const UNSPLIT_BYTES_MAX: usize = 4 << 20;
 /// One request runs and one is next. If more are in flight, some of them wait.
 const REQUESTS_PER_CORE: usize = 2;
 
-/// Data of a version that is known before it is loaded.
+/// Describes how a version runs. The supervisor creates it, and the version's actor completes it during the load.
 #[derive(Clone)]
 pub(crate) struct VersionPlan {
     pub key: VersionKey,
@@ -101,12 +101,12 @@ pub(crate) struct VersionPlan {
     pub native_bytes: Option<u64>,
     /// Set by the actor of the version: the number of copies of the model in the memory of the host.
     pub copies: usize,
-    /// Set by the actor of the version: whether it is a Python model that a further process cannot change, and whose
+    /// Set by the actor of the version: whether it is a stateless Python model, which may get more processes, and its
     /// settings leave the number of instances open.
     pub may_add_instances: bool,
     /// Set by the actor of the version: whether health probes may run the model.
     pub takes_probes: bool,
-    /// Set by the actor of a remote version: its service, and the calls at a time that it allowed at the load.
+    /// Set by the actor of a remote version: its service, and that service's limit on concurrent calls at load time.
     pub remote: Option<(RemoteLink, usize)>,
     /// Bounds of this node for versions that do not set their own.
     pub queue_defaults: QueueDefaults,
@@ -182,7 +182,7 @@ impl VersionPlan {
         on_cpu && self.may_share_sessions(Device::Cpu)
     }
 
-    /// Whether several threads may run one session. A process runs for one of them.
+    /// Whether several threads may run one session. A Python process serves only one thread.
     pub(crate) fn may_share_sessions(&self, device: Device) -> bool {
         !self.kind.needs_python() && self.session_options(device).may_be_shared(&self.runtime)
     }
@@ -428,7 +428,8 @@ impl ServedVersion {
         self.arrival(request, run, terms, ArrivalKind::Requested)
     }
 
-    /// A body that is passed on need not fit the signature. A copy needs only the version's own inputs.
+    /// Checks a request and prepares it for the queue. A body that is passed on to a remote service need not fit the
+    /// signature. Any other body that could not be fully read is refused, unless the request is a copy.
     fn arrival(
         &self,
         mut request: ModelInferRequest,
@@ -442,7 +443,7 @@ impl ServedVersion {
         let checked =
             match (for_service.as_ref().and_then(|it| it.parts.placeholder_request(&request.id)), unread) {
                 (Some(placeholder_request), _) => placeholder_request,
-                // The service may take this body, so a rollout must see that its successor does not.
+                // The replaced service may accept the body. Count it as declined, so a rollout sees it.
                 (None, Some(body)) => {
                     let fault = RunFault::Declined(DeclinedStatus::BadRequest);
                     return Err(InferError::Quoted(fault, Box::new(body.unread.clone().into())));
@@ -526,7 +527,8 @@ impl ServedVersion {
         self.in_flight.load(Relaxed)
     }
 
-    /// Whether there are more requests than those that run or run next. Waiting for a service takes nothing from others.
+    /// Whether there are more requests than those that run or run next. Always false for a remote version, whose
+    /// waiting requests use no local compute.
     pub(crate) fn requests_wait(&self) -> bool {
         if self.in_flight() == 0 || self.plan.remote.is_some() {
             return false;

@@ -45,6 +45,7 @@ pub(crate) struct SupervisorArguments {
     pub table: Arc<VersionTable>,
     /// Cores of the data plane.
     pub cores: usize,
+    /// Marks the supervisor as a task that the node cannot run without.
     pub vital: Option<CriticalGuard>,
 }
 
@@ -194,6 +195,7 @@ impl SupervisorState {
             0 => RunRows::AtMost(ROWS_MAX),
             rows => RunRows::AtMost(rows as usize),
         });
+        // Fields that depend on the model file get placeholders, which the version's actor replaces during the load.
         let plan = VersionPlan {
             key: key.clone(),
             runtime: runtime

@@ -45,11 +45,11 @@ pub(crate) struct VersionArguments {
 }
 
 pub(crate) enum VersionMessage {
-    /// Opens the session, warms it, and starts the instances. Yields to requests unless some await it.
+    /// Opens the session, warms it, and starts the instances. May run at low priority, unless requests wait for it.
     Load { is_awaited: bool },
     /// Starts an instance in place of one that ended on this device.
     Restart(Device),
-    /// Starts or ends extra instances until the version has as many as it counts.
+    /// Starts or ends extra instances until their number matches the version's `extra_instances`.
     AdjustExtraInstances,
     /// Accepts no more requests. Replies and ends when all requests are answered.
     Drain(Option<RpcReplyPort<()>>),
@@ -193,7 +193,8 @@ impl VersionState {
         let mut sessions: Vec<_> = (1..instances).map(|_| session.another()).collect();
         sessions.push(Some(session));
         for device in devices.iter().cycle().take(instances) {
-            let lifecycle = InstanceLifecycle::new(*device, false);
+            let is_extra = false;
+            let lifecycle = InstanceLifecycle::new(*device, is_extra);
             self.start_instance(myself, &version, lifecycle, sessions.pop().flatten()).await?;
         }
         if let Some(sample) = &sample {
@@ -316,7 +317,8 @@ impl VersionState {
             return Ok(());
         }
         version.metrics.instance_restarts.inc();
-        self.start_instance(myself, &version, InstanceLifecycle::new(device, false), None).await
+        let is_extra = false;
+        self.start_instance(myself, &version, InstanceLifecycle::new(device, is_extra), None).await
     }
 
     /// The requests that an instance runs when it is ended here return to the queue.
@@ -346,7 +348,9 @@ impl VersionState {
             actor.stop(None);
         }
         for _ in extra.len()..wanted {
-            self.start_instance(myself, &version, InstanceLifecycle::new(Device::Cpu, true), None).await?;
+            let is_extra = true;
+            let lifecycle = InstanceLifecycle::new(Device::Cpu, is_extra);
+            self.start_instance(myself, &version, lifecycle, None).await?;
         }
         Ok(())
     }

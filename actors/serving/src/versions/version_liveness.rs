@@ -114,8 +114,8 @@ impl VersionLiveness {
     }
 
     /// Sends an inference through the queue, like a request, for as long as a request may take. If the model
-    /// refuses a synthetic request and no probe has worked before, this is not an error, because everything
-    /// else has worked.
+    /// refuses a synthetic request and no probe has worked before, this is not an error, because the queue and
+    /// the instance work, and the made-up values may simply be invalid for the model.
     pub(crate) async fn probe(&self, queue: &RequestQueue) -> Result<(), String> {
         self.is_in_doubt.store(false, SeqCst);
         let caller_request = self.caller_request.load_full();
@@ -151,7 +151,7 @@ impl VersionLiveness {
                 Ok(())
             }
             Ok(Err(error)) => {
-                // The probe may be a caller's request.
+                // The probe may be a caller's request, so data quoted in the error goes only to the node's log.
                 let reason = error.reason();
                 if reason.has_quotation() {
                     tracing::warn!(error = reason.with_quotation(), "a probe has failed");

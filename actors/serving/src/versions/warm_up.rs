@@ -12,7 +12,7 @@ use crate::scheduling::batch_size::{NATIVE_ROWS_MAX, ROWS_MAX, RunTimes, SHORT_R
 
 /// Short runs for each size and pass. Only the best run counts, because the others were disturbed.
 const RUNS_PER_SIZE: usize = 3;
-/// Measurements of all sizes, if there is time.
+/// Number of passes, if there is time. Each pass measures all batch sizes.
 const PASSES: usize = 4;
 
 /// Runs the session a few times, so that the first request finds it warm. Returns how long runs take (without
@@ -79,7 +79,7 @@ impl RunTimer<'_> {
         None
     }
 
-    /// Like [`Self::best_run`], but the first run of a size does not count.
+    /// Like [`Self::best_run`], but the first run of a size does not count, because the runtime plans that size in it.
     fn best_planned_run(&mut self, rows: usize, stop: &RunStop) -> Option<Duration> {
         if self.failed_rows == Some(rows) || self.clock.now() >= self.give_up_at {
             return None;
@@ -100,7 +100,8 @@ impl RunTimer<'_> {
             let is_cold = self.warm_rows == 0;
             let took = self.run(rows, stop)?;
             best = Some(best.map_or(took, |best: Duration| best.min(took)));
-            // The next pass repeats a long run, so that the time is enough for all sizes. The very first run is cold.
+            // A long run is measured only once per pass, to leave time for all sizes. The session's very first run is
+            // always repeated, because it is cold.
             if took > SHORT_RUN && !is_cold {
                 break;
             }

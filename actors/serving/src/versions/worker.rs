@@ -51,8 +51,8 @@ pub(crate) enum BatchOutcome {
     Answered(TimingScope),
     /// The slot was closed before the run began.
     NotStarted(Vec<QueuedRequest>),
-    /// The slot was closed during the run, or is closed by the end of the instance. The closer has the
-    /// requests.
+    /// The slot was closed during the run, or is closed by the end of the instance. Whoever closes the slot takes
+    /// over the requests.
     Closed,
 }
 
@@ -81,7 +81,8 @@ impl BatchWorker<'_> {
                 BatchOutcome::Answered(_) if self.session.has_lost_gpu() => return StopReason::ForGood,
                 BatchOutcome::Answered(measured) => {
                     self.version.record_run(started.elapsed(), measured);
-                    // No request follows a probe. A node that loads many versions would pile up threads.
+                    // A thread that has run only probes does not wait for more work. Otherwise, a node that loads
+                    // many versions would pile up idle threads.
                     has_run_requests |= !matches!(measured, TimingScope::Nothing);
                     idle_max = if has_run_requests { IDLE_MAX } else { Duration::ZERO };
                 }
@@ -103,7 +104,7 @@ impl BatchWorker<'_> {
             return BatchOutcome::NotStarted(jobs);
         }
         let groups = self.run(&requests, taken_at);
-        // A retry of that request would break the next process too.
+        // A request that broke the GPU on its own is not retried, because it would break the next process too.
         let caused_gpu_loss = requests.len() == 1 && self.session.has_lost_gpu();
         if !caused_gpu_loss
             && groups.iter().any(|group| group.outcome.is_err())
@@ -204,7 +205,7 @@ impl BatchWorker<'_> {
         #[cfg(test)]
         assert!(requests.iter().all(|request| request.id != PANICKING_ID), "as asked for");
         self.session.fill(requests);
-        let _at_work = self.version.suspect.is_working();
+        let _crash_attribution = self.version.suspect.is_working();
         self.session.run(&self.slot.stop)
     }
 
@@ -328,7 +329,7 @@ impl BatchWorker<'_> {
     }
 }
 
-/// A shared call continues as long as one of its callers waits, and belongs to no trace.
+/// Describes the call of a remote service. A call for several requests gets their latest deadline, and no trace.
 fn call_metadata(jobs: &[QueuedRequest], taken: Instant, max_run_time: Duration) -> CallMetadata {
     let deadlines: Option<Vec<Instant>> = jobs.iter().map(|job| job.limits.deadline).collect();
     let for_service = jobs.first().and_then(|job| job.for_service.as_deref());

@@ -48,6 +48,7 @@ impl CrashHistory {
         let now = starling_timing::since_epoch();
         let text = std::fs::read_to_string(file).unwrap_or_default();
         let crashes = remembered(&text, now);
+        // Log only the new crashes. Their lines had no time yet, so they were given `now`.
         for crash in crashes.iter().filter(|crash| crash.at == now) {
             tracing::error!(
                 model = %crash.version.model, version = %crash.version.ordinal, signal = signal_name(crash.signal),

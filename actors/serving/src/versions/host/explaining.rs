@@ -74,12 +74,12 @@ impl LoadedVersion {
             Ok(Err(panic)) => {
                 Err(InferError::Internal(format!("model '{}' cannot be explained: {panic}", self.key.model)))
             }
-            Err(_) => Err(no_time(&self.version)),
+            Err(_) => Err(deadline_error(&self.version)),
         }
     }
 }
 
-fn no_time(version: &ServedVersion) -> InferError {
+fn deadline_error(version: &ServedVersion) -> InferError {
     let cause = match version.in_flight() {
         0 => "the model is too slow for the many rows that an explanation needs, or the node is busy",
         _ => "requests go first",
@@ -112,7 +112,8 @@ fn explain_here(
     if let Some((link, _)) = &version.plan.remote {
         link.check_repeatable().map_err(|reason| InferError::InvalidArgument(reason.into()))?;
     }
-    // A version that runs on the cores runs here, with the session for copies.
+    // Take the index after the last data-plane core. A version that normally runs on those cores then runs on this
+    // thread, with the session that it keeps for shadow copies.
     core::enter(version.plan.cores);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -173,7 +174,7 @@ async fn run_when_idle(
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(InferError::Overloaded { .. } | InferError::DeadlineExceeded(_)) => {
-                return Err(no_time(version));
+                return Err(deadline_error(version));
             }
             answer => return answer.map(|answer| (answer.response, answer.compute_infer)),
         }
