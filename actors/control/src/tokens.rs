@@ -1,4 +1,4 @@
-//! `kind: Token`: the permissions of a caller who presents the token. The log has only the hash of the token.
+//! `kind: Token`: the permissions of a caller who presents the token. The Raft log has only the hash of the token.
 
 mod expiry;
 
@@ -141,7 +141,7 @@ pub fn generate() -> String {
     let mut random = rand::rng();
     let body: String =
         (0..RANDOM_CHARACTERS).map(|_| char::from(BASE62[random.random_range(0..BASE62.len())])).collect();
-    format!("{PREFIX}{body}{}", check(&body))
+    format!("{PREFIX}{body}{}", checksum(&body))
 }
 
 /// Hash that the cluster keeps instead of the token.
@@ -151,7 +151,7 @@ pub fn hash(token: &str) -> [u8; 32] {
 
 pub fn has_valid_checksum(token: &str) -> bool {
     let body = token.strip_prefix(PREFIX).and_then(|rest| rest.split_at_checked(RANDOM_CHARACTERS));
-    body.is_some_and(|(body, given)| given == check(body))
+    body.is_some_and(|(body, given)| given == checksum(body))
 }
 
 /// Derives the token of callers who have the cluster's secret. They may do everything.
@@ -160,11 +160,11 @@ pub fn from_secret(secret: &ClusterSecret) -> String {
     for byte in secret.derive("token").into_iter().take(RANDOM_CHARACTERS) {
         body.push(char::from(BASE62[usize::from(byte) % BASE62.len()]));
     }
-    let check = check(&body);
+    let check = checksum(&body);
     format!("{PREFIX}{body}{check}")
 }
 
-fn check(body: &str) -> String {
+fn checksum(body: &str) -> String {
     let mut rest = crc32c::crc32c(body.as_bytes()) as usize;
     let mut digits = [b'0'; CHECK_CHARACTERS];
     for digit in digits.iter_mut().rev() {

@@ -1,7 +1,7 @@
 //! Measures how long it takes to choose a version: with a plain route to one version, and with 8 arms, 20
-//! rules and 2 shadows, where the last rule matches or none. The difference may be 2 µs (see
+//! rules and 2 shadows, where a late rule or no rule matches. The budget for the difference is 2 µs (see
 //! docs/background/benchmarks.md). Also measures the time to count a request: of a canary, and of an A/B test,
-//! which counts units too.
+//! which also counts distinct units, such as users.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::hint::black_box;
@@ -37,7 +37,7 @@ const MODEL: &str = "digits";
 const ARMS: u64 = 8;
 const RULES: usize = 20;
 
-/// A log for the benchmark, without a cluster.
+/// Applies commands to a state as the Raft log would, without a cluster.
 #[derive(Default)]
 struct Log {
     state: State,
@@ -54,7 +54,8 @@ impl Log {
             principal: Principal::local(),
             request_id: RequestId::new(Uuid::from_u128(u128::from(self.index))),
         };
-        self.state.apply(&context, &command).1.unwrap();
+        let (_, outcome) = self.state.apply(&context, &command);
+        outcome.unwrap();
     }
 
     fn with_versions(count: u64) -> Self {
@@ -138,7 +139,7 @@ fn full() -> RoutingTable {
 }
 
 /// Returns the parameters and headers of a request, among them those that the rules test.
-fn sent(tier: &str) -> (ParameterMap, HeaderMap) {
+fn parameters_and_headers(tier: &str) -> (ParameterMap, HeaderMap) {
     let text =
         |text: &str| InferParameter { parameter_choice: Some(ParameterChoice::StringParam(text.to_owned())) };
     let parameters = [("tier", tier), ("channel", "web"), ("amount", "12.5")];
@@ -165,7 +166,7 @@ fn routing(criterion: &mut Criterion) {
         ("8-arms-20-rules-2-shadows, no rule holds", &full, "tier-none"),
         ("8-arms-20-rules-2-shadows, the 19th rule holds", &full, "tier-18"),
     ] {
-        let (parameters, metadata) = sent(tier);
+        let (parameters, metadata) = parameters_and_headers(tier);
         let attributes = Attributes { parameters: Some(&parameters), metadata: Some(&metadata) };
         group.bench_function(BenchmarkId::from_parameter(name), |bencher| {
             bencher.iter(|| {
@@ -186,7 +187,7 @@ fn routing(criterion: &mut Criterion) {
 }
 
 /// Returns a routing table with half of the traffic for each of two versions.
-fn tried(strategy: Strategy<VersionRef>) -> RoutingTable {
+fn table_with_rollout(strategy: Strategy<VersionRef>) -> RoutingTable {
     let mut log = Log::with_versions(2);
     let weights = vec![(version(1), PartsPerMillion::ALL)];
     let model = MODEL.parse().unwrap();
@@ -231,13 +232,13 @@ fn ab_test() -> Strategy<VersionRef> {
     })
 }
 
-/// Measures the counting that a request waits for. Each request has another unit. The counts are read now and
+/// Measures the latency that counting adds to a request. Each request has a new unit. The counts are read now and
 /// then, as for reports, but that is not timed.
 fn counting(criterion: &mut Criterion) {
-    const BETWEEN_READS: u64 = 20_000;
+    const REQUESTS_PER_READ: u64 = 20_000;
     let mut group = criterion.benchmark_group("counting");
     for (name, strategy) in [("canary", canary()), ("abTest", ab_test())] {
-        let table = tried(strategy);
+        let table = table_with_rollout(strategy);
         let ids = DecisionIds::new(NodeId::new(1_000), 1);
         let counts = RequestCounts::default();
         let request =
@@ -259,8 +260,8 @@ fn counting(criterion: &mut Criterion) {
         };
         group.bench_function(BenchmarkId::from_parameter(name), |bencher| {
             bencher.iter_custom(|requests| {
-                let complete = (0..requests / BETWEEN_READS).map(|_| BETWEEN_READS);
-                complete.chain([requests % BETWEEN_READS]).map(&mut count_some).sum()
+                let complete = (0..requests / REQUESTS_PER_READ).map(|_| REQUESTS_PER_READ);
+                complete.chain([requests % REQUESTS_PER_READ]).map(&mut count_some).sum()
             });
         });
     }

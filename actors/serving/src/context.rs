@@ -1,4 +1,4 @@
-//! Request metadata other than tensors. It passes from the server to the stages, and from there to a version.
+//! Request metadata other than tensors. It accompanies a request from the API server to the model version.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -55,9 +55,10 @@ pub struct RequestContext<'a> {
     pub group: Option<Arc<str>>,
     /// If true, a stream's request gets default values while a feature store is down, instead of waiting.
     pub defaults_in_outage: bool,
-    /// `None` if `starling_rank` is neither true nor false, which only a model with a ranking refuses.
+    /// Whether to apply the model's ranking, from the parameter `starling_rank`. `None` means an invalid value, which
+    /// is an error only if the model has a ranking.
     pub is_ranked: Option<bool>,
-    /// The value of [`starling_engine::parameters::MAPPED`].
+    /// The fields from which a stream has derived inputs. See [`starling_engine::parameters::MAPPED`].
     pub mapped: Option<Arc<str>>,
     /// The node itself sends this request to test a version. It has every input and is not ranked.
     pub is_self_test: bool,

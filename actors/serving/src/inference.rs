@@ -15,7 +15,7 @@ use starling_raft::consensus::Consensus;
 use tokio::sync::Semaphore;
 
 use crate::explanations::ExplanationRegistry;
-use crate::fence::renewal::LeaseDeps as LeaseParts;
+use crate::fence::renewal::LeaseDeps;
 use crate::fence::{self, LeaseManager};
 use crate::inference_log::InferenceLogger;
 use crate::lookups::FeatureStores;
@@ -63,7 +63,7 @@ const SERIES_FILE: &str = "series";
 const LEAVE_PROPAGATION_TIME: Duration = Duration::from_millis(100);
 
 impl Inference {
-    /// Starts all tasks: they follow the log, load the versions placed on this node, exchange readiness,
+    /// Starts all tasks: they follow the Raft log, load the versions placed on this node, exchange readiness,
     /// report traffic and, on the leader, mark versions ready. The tasks run on the caller's runtime.
     pub async fn start(
         runtime: EngineContext,
@@ -75,6 +75,7 @@ impl Inference {
         let internal = |error: prometheus::Error| InferError::Internal(format!("metrics: {error}"));
         let metrics = Arc::new(RequestMetrics::register(registry).map_err(internal)?);
         let queues = QueueDefaults { max_requests: config.max_queue, max_time: config.max_queue_time };
+        // A panic of a vital part is fatal for the node.
         let vital = Some(cluster.vital("the supervisor of all loaded versions"));
         let host = VersionHost::start_with(runtime, registry, queues, config.data_plane_cores, vital).await?;
         let consensus = cluster.consensus.clone();
@@ -94,6 +95,7 @@ impl Inference {
             outcomes: metrics.forwarded.clone(),
             by_transport: metrics.forwards_by_transport.clone(),
         };
+        // Assemble the periodic report to the leader. Each section fills in a part of it.
         let history = TrafficStore::open(cluster.data_dir().join(SERIES_FILE));
         let (copies, holder) = CountCopies::open(cluster.data_dir(), &consensus);
         let traffic = TrafficSection::new(consensus.clone(), queue_times(&local), history, holder);
@@ -119,7 +121,7 @@ impl Inference {
             cores: config.data_plane_cores,
         };
         let shadowing = Shadowing::start(config.shadow, shadow_deps, registry)?;
-        let leases = Arc::new(LeaseManager::new(LeaseParts {
+        let leases = Arc::new(LeaseManager::new(LeaseDeps {
             consensus: consensus.clone(),
             peers,
             board: Arc::clone(&board),
@@ -193,8 +195,8 @@ impl Inference {
         Ok(counts.count_held(group, &self.inner.metrics)?)
     }
 
-    /// True once this node has caught up and can serve every version that a route names and any node has,
-    /// itself or through a peer. A node that has caught up once and then loses its quorum stays ready.
+    /// True once this node has caught up and can serve every routed version, locally or through a peer. Versions that
+    /// no node has loaded do not count. A node that has caught up once and then loses its quorum stays ready.
     pub fn ready(&self) -> bool {
         let inner = &*self.inner;
         if inner.admission.is_closed() || !inner.catching_up.is_caught_up() {
@@ -268,7 +270,7 @@ impl Inference {
         self.inner.config.traffic_report_interval
     }
 
-    /// The newest decisions of this node, newest first.
+    /// The newest routing decisions of this node, newest first.
     pub fn decision_records(&self, filter: &RecordFilter) -> Vec<DecisionRecord> {
         self.inner.records.newest(filter)
     }
@@ -424,7 +426,7 @@ fn queue_times(local: &Arc<LocalVersions>) -> QueueTimes {
     Box::new(move || local.all().into_iter().map(queue_time).collect())
 }
 
-/// Keeps the routing table up to date with the log, and ends the series of unused versions, forever.
+/// Keeps the routing table up to date with the Raft log, and removes the Prometheus series of unused versions.
 async fn follow_log(consensus: Consensus, routing: Arc<RoutingFeed>, metrics: Arc<RequestMetrics>) {
     let mut applied = consensus.watch_applied();
     let sweep = || metrics.retain(&routing.table(), std::time::Instant::now());

@@ -55,8 +55,9 @@ pub struct CaptureRules {
 }
 
 impl CaptureRules {
-    /// Whether a text that quotes values may be logged with a request of this many rows. It could quote a dropped or
-    /// hashed value, and it is repeated in every row, where erasing the row that it quotes would not reach it.
+    /// Whether a text that quotes values, such as an error message, may be logged. It must not reveal a dropped or
+    /// hashed value. It is also stored in every row of the request, so erasing one of several rows would leave that
+    /// row's values in the others.
     pub fn allows_quotation(&self, rows: u32) -> bool {
         !self.hides_values() && rows <= 1
     }
@@ -95,8 +96,8 @@ pub struct Captured {
     /// `None` if the request was not ranked.
     pub list: Option<Arc<ServedList>>,
     pub defaults: DefaultNames,
-    /// The value of [`starling_engine::parameters::MAPPED`]. If the log redacts a field, it also redacts the input
-    /// derived from it.
+    /// The fields from which a stream has derived inputs (see [`starling_engine::parameters::MAPPED`]). If the log
+    /// redacts a field, it also redacts the input derived from it.
     pub mapped: Option<Arc<str>>,
     pub decision: Decision,
     /// The version that answered, or should have.
@@ -247,10 +248,12 @@ impl InferenceLogger {
         let written = async {
             let permit = Arc::clone(&self.group_permits).acquire_owned().await;
             let held = self.held.take(group)?;
-            // Predictions that did not fit into the buffer may still be in the sink's queue.
+            // Predictions that did not fit into `self.held` went straight to the sink's queue. So even an empty group
+            // is sent to wait for them, unless no model is logged.
             if !held.is_empty() || !self.rules.load().is_empty() {
                 let written = sink.take_group(held);
-                // The group keeps its permit if the caller leaves. The sink counts what it cannot write.
+                // The task holds the permit until the write ends, even if the caller is cancelled. The result is
+                // ignored, because the sink counts what it cannot write.
                 let _ = tokio::spawn(async move { (written.await, drop(permit)) }).await;
             }
             Ok(())
@@ -301,8 +304,8 @@ impl PendingLogEntry<'_> {
             pending.record(captured);
             return Ok(());
         }
-        // This includes predictions for streams, because their responses may not leave before they are
-        // recorded. Boxed, because every request holds space for the largest of its futures.
+        // Recording is required, so the response waits for the write, and a stream's prediction is not held back.
+        // The future is boxed so that it does not enlarge the future of every request.
         let recorded = tokio::time::timeout(
             RECORD_TIMEOUT,
             pending.sink.take_surely(CaptureEntry::Prediction(captured)),

@@ -20,7 +20,7 @@ use crate::placement::memory_pressure::MemoryPressure;
 
 /// Time over which the use of the processors is measured.
 const CPU_WINDOW: Duration = Duration::from_mins(1);
-/// The kernel counts the time of processors in hundredths of a second, whatever its clock does.
+/// `/proc/stat` counts CPU time in hundredths of a second, regardless of the kernel's timer frequency.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Keeps earlier measurements, because the use of the processors is the difference between two of them.
@@ -52,7 +52,7 @@ impl Machine {
         (cpu.and_then(|cpu| self.share(now, cpu)), memory)
     }
 
-    /// Use of the processors since the oldest measurement.
+    /// Stores a measurement, and returns the use of the processors since the oldest measurement.
     fn share(&mut self, now: Instant, cpu: Cpu) -> Option<f64> {
         while self.marks.front().is_some_and(|(at, _)| now.saturating_duration_since(*at) > CPU_WINDOW) {
             self.marks.pop_front();
@@ -64,7 +64,7 @@ impl Machine {
     }
 }
 
-/// Returns the function that adds this machine to the node's report. Of disks, the report covers that of
+/// Returns the function that adds this machine to the node's report. The report covers only the disk that holds
 /// `data_dir`.
 pub(crate) fn section(
     data_dir: PathBuf,
@@ -114,7 +114,7 @@ fn open_files() -> Option<f64> {
     Some(open as f64 / limit as f64)
 }
 
-/// Returns `None` if there is no limit.
+/// Parses the cgroup files `cpu.max` and `cpu.stat`. Returns `None` if the cgroup has no CPU limit.
 fn limited_cpu(max: &str, stat: &str) -> Option<Cpu> {
     let (quota, period) = max.trim().split_once(' ')?;
     let quota: f64 = quota.parse().ok()?;

@@ -1,6 +1,6 @@
 //! Sends this node's report to the leader, and keeps the latest report of each node.
 //!
-//! A section of the report is filled and read by the part of the node that it is about. Changes of the traffic
+//! A report has sections, such as the machine's load, and each component fills in its own. Changes of the traffic
 //! counts are in every report. All other sections come every few seconds.
 
 mod changes;
@@ -55,7 +55,7 @@ pub struct NodeReports {
     sequence: AtomicU64,
     /// The latest report of each member. `run` drops the reports of removed nodes.
     latest: Mutex<LatestReports>,
-    /// The counts that another node has confirmed, and the term in which it led.
+    /// The Raft term of a remote leader, and the counts of this node that this leader has confirmed.
     delivered: Mutex<Option<(u64, Delivered)>>,
     /// The counts that this node, as the leader, has accepted from itself. Its own reports are built and accepted under
     /// this lock.
@@ -146,7 +146,8 @@ impl NodeReports {
             rounds.tick().await;
             self.tidy();
             self.traffic.requests.exposures.collect();
-            if let Err(reason) = self.report(false).await {
+            let is_last = false;
+            if let Err(reason) = self.report(is_last).await {
                 tracing::debug!(%reason, "the leader did not get this node's report");
             }
         }
@@ -160,18 +161,20 @@ impl NodeReports {
         self.traffic.change(|holder, state| holder.tidy(term, state, std::time::Instant::now()));
     }
 
-    /// Reports the requests since the last report, when this node has answered its last one, and waits until a
+    /// Sends the final report at shutdown, after this node has answered its last request, and waits until a
     /// majority of the voters has all counts. Gives up after `timeout`. The node's other tasks have stopped.
     pub(crate) async fn report_last(self: &Arc<Self>, timeout: Duration) {
+        let is_last = true;
         let mut reason = "no answer".to_owned();
         let until_confirmed = async {
             while self.traffic.has_requests()
-                && let Err(error) = self.report(true).await
+                && let Err(error) = self.report(is_last).await
             {
                 reason = error;
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         };
+        // The task that replicates the counts has stopped, so `keep_copies` runs here in case this node leads.
         let is_confirmed = tokio::select! {
             confirmed = tokio::time::timeout(timeout.min(REPORT_TIMEOUT), until_confirmed) => confirmed.is_ok(),
             () = Arc::clone(self).keep_copies() => false,
@@ -179,10 +182,10 @@ impl NodeReports {
         if !is_confirmed {
             tracing::warn!(%reason, "the cluster has not confirmed the last counts of this node; gates and alerts may not include them");
         }
-        self.save_counts(true).await;
+        self.save_counts(is_last).await;
     }
 
-    /// Sends a report to the leader, without the counts that it has. Fails unless it confirms them.
+    /// Sends a report to the leader, omitting the counts that it already has. Fails unless the leader confirms it.
     async fn report(&self, is_last: bool) -> Result<(), String> {
         let status = self.consensus.status();
         let known = self.delivered.lock().take().filter(|(term, _)| *term == status.term);
@@ -248,7 +251,7 @@ impl NodeReports {
         let others: Vec<NodeId> =
             self.peers.live().borrow().keys().copied().filter(|id| *id != this).collect();
         let calls = others.into_iter().map(|node_id| async move {
-            // An empty report gets the same response.
+            // The response to any report, even an empty one, includes the progress.
             if let Ok(answer) = self.send(node_id, self.empty_report()).await {
                 self.notified.learn(&answer);
             }
@@ -293,7 +296,8 @@ impl NodeReports {
         keep(&mut self.latest.lock(), report, Instant::now(), |report| self.traffic.take_counts(report))
     }
 
-    /// Identifies this node to those that report to it. In another term it may have another copy of the counts.
+    /// Identifies this node to those that report to it. The field `boot` holds the Raft term, because a node that leads
+    /// again in a later term may have taken over different counts.
     pub(crate) fn listener(&self) -> Listener {
         Listener { node: self.consensus.node_id(), boot: self.traffic.leads_in().unwrap_or(0) }
     }

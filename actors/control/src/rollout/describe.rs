@@ -49,17 +49,17 @@ pub fn gate_reports(model: &Model, plan: &RolloutPlan) -> Vec<GateReport> {
         numbers: numbers(&gate.judgement, gate.gate.min_samples),
     });
     let guardrails = plan.arms.experiment().into_iter().flat_map(|analysis| &analysis.guardrails);
-    let guardrails = guardrails.map(|guarded| GateReport {
-        requirement: GateRequirement::Guardrail(guarded.guardrail.clone()),
-        version: guarded.version,
-        verdict: guardrail_verdict(guarded),
-        description: guarded.summary(&label(model, guarded.version)),
-        numbers: numbers(&guarded.judgement, guarded.min_rewards),
+    let guardrails = guardrails.map(|result| GateReport {
+        requirement: GateRequirement::Guardrail(result.guardrail.clone()),
+        version: result.version,
+        verdict: guardrail_verdict(result),
+        description: result.summary(&label(model, result.version)),
+        numbers: numbers(&result.judgement, result.min_rewards),
     });
     gates.chain(guardrails).collect()
 }
 
-/// A gate that must be evaluated once more is inconclusive.
+/// A gate may need the same verdict in consecutive evaluations. Until it has that, it is inconclusive.
 pub fn verdict_of(gate: &GateResult) -> GateVerdict {
     match gate.settled {
         _ if !gate.is_enforced() => GateVerdict::NotRequested,
@@ -70,8 +70,8 @@ pub fn verdict_of(gate: &GateResult) -> GateVerdict {
 }
 
 /// For a guardrail, one evaluation is enough.
-pub fn guardrail_verdict(guarded: &GuardrailResult) -> GateVerdict {
-    match guarded.judgement.verdict {
+pub fn guardrail_verdict(result: &GuardrailResult) -> GateVerdict {
+    match result.judgement.verdict {
         Verdict::Pass => GateVerdict::Pass,
         Verdict::Fail => GateVerdict::Fail,
         Verdict::Inconclusive(_) => GateVerdict::Inconclusive,
@@ -143,6 +143,7 @@ fn difference(
     let advantage = comparison.advantage;
     let lower = comparison.interval.lower();
     let upper = comparison.interval.upper();
+    // The advantage is positive if the arm is better. The report shows the arm's mean minus that of the control.
     let (value, lower, upper) = if rollout.spec.reward()?.higher_is_better {
         (advantage, lower, upper)
     } else {
@@ -155,15 +156,15 @@ fn difference(
 
 /// Once an experiment has finished, its outcome counts, whatever rewards arrive later.
 fn winner(rollout: &Rollout, plan: &RolloutPlan) -> Option<Ordinal> {
-    let control = plan.arms.experiment().filter(|analysis| analysis.control_wins()).map(|_| rollout.stable());
+    let winning_control = plan.arms.experiment().filter(|analysis| analysis.control_wins()).map(|_| rollout.stable());
     match (&rollout.phase, &plan.arms) {
         _ if rollout.spec.arms().is_empty() => None,
         (RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. }, _) => {
             rollout.after.first().map(|(version, _)| *version)
         }
-        (RolloutPhase::Finished { ending: RolloutOutcome::Completed, .. }, _) => control,
+        (RolloutPhase::Finished { ending: RolloutOutcome::Completed, .. }, _) => winning_control,
         (RolloutPhase::Finished { .. }, _) | (_, ArmsAnalysis::None) => None,
-        (_, ArmsAnalysis::Experiment(analysis)) => analysis.winner().or(control),
+        (_, ArmsAnalysis::Experiment(analysis)) => analysis.winner().or(winning_control),
         (_, ArmsAnalysis::Bandit(analysis)) => analysis.winner,
     }
 }
@@ -193,8 +194,8 @@ fn copies_report(copies: &CopyCounts) -> CopiesReport {
 /// Estimates from a version's rewards.
 #[derive(Default)]
 struct RewardEstimates {
-    /// Set only for a bandit that forgets: the mean of the rewards by their present weight. Otherwise the
-    /// plain mean is used.
+    /// A weighted mean in which older rewards count less. It is set only for a bandit with a half-life. Otherwise the
+    /// report shows the plain mean.
     reward_mean: Option<f64>,
     reward_interval: Option<(f64, f64)>,
     probability_best: Option<f64>,

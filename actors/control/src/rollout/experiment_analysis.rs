@@ -1,5 +1,5 @@
-//! Evaluates an A/B test once: compares each arm with the control, and draws the conclusion. Pure; the p-values of
-//! earlier evaluations are passed in. A unit is the entity that an experiment randomizes, such as a user.
+//! Evaluates an A/B test once: compares each arm with the control, and draws the conclusion. It keeps no state, so
+//! the p-values of earlier evaluations are passed in. A unit is the entity that is randomized, such as a user.
 
 use std::collections::BTreeMap;
 
@@ -71,12 +71,12 @@ impl ExperimentAnalysis {
     /// Approximate number of units behind the rewards of an arm and of the control, if they are too few for a
     /// reliable result.
     pub fn few_units(&self) -> Option<u64> {
-        let known = self.outcome.arms.iter().filter_map(|result| match &result.comparison {
+        let unit_counts = self.outcome.arms.iter().filter_map(|result| match &result.comparison {
             Ok(comparison) => Some(comparison.units),
             Err(InferenceError::TooFewUnits { have, .. }) => Some(*have),
             Err(_) => None,
         });
-        known.min().filter(|units| *units < AsymptoticSequence::UNITS_MIN)
+        unit_counts.min().filter(|units| *units < AsymptoticSequence::UNITS_MIN)
     }
 
     /// Whether an arm and the control each have a constant reward, so that their variance cannot be
@@ -101,18 +101,19 @@ pub fn analyze(
     rollout: &Rollout,
     experiment: &Experiment,
     measures: &Measures,
-    kept: &RunningPValues,
+    previous: &RunningPValues,
 ) -> Result<ExperimentAnalysis, InferenceError> {
     let versions = control_first(rollout);
     let empty_sums = ArmSums::default();
-    let numbered = || (PRIMARY + 1..).zip(&experiment.guardrails);
+    let guardrails_by_metric = || (PRIMARY + 1..).zip(&experiment.guardrails);
     let guardrail_sums = |metric, version| measures.guardrails.get(&(metric, version)).unwrap_or(&empty_sums);
     let arms: Vec<ArmData<'_>> = versions
         .iter()
         .map(|version| ArmData {
             primary: measures.rewards.get(version).unwrap_or(&empty_sums),
-            guardrails: numbered()
+            guardrails: guardrails_by_metric()
                 .map(|(metric, guardrail)| {
+                    // A guardrail for which clients report only the value 1 cannot be evaluated.
                     if sees_only_events(guardrail, metric, measures, rollout.stable(), *version) {
                         &empty_sums
                     } else {
@@ -120,19 +121,19 @@ pub fn analyze(
                     }
                 })
                 .collect(),
-            before: kept.arms.get(version).copied().unwrap_or_default(),
+            before: previous.arms.get(version).copied().unwrap_or_default(),
         })
         .collect();
-    let plan = Design {
+    let design = Design {
         alpha: alpha_of(experiment),
         correction: correction_of(experiment.correction),
         samples_min: experiment.min_rewards.max(1),
-        guardrails: numbered()
+        guardrails: guardrails_by_metric()
             .map(|(metric, guardrail)| to_spec(guardrail, guardrail_sums(metric, rollout.stable())))
             .collect(),
         ..Design::new(metric_of(Some(&experiment.metric)))
     };
-    let outcome = decide(&plan, &arms, &measures.exposures, kept.sample_ratio)?;
+    let outcome = decide(&design, &arms, &measures.exposures, previous.sample_ratio)?;
     let kept = RunningPValues {
         arms: outcome
             .arms
@@ -173,12 +174,13 @@ pub fn control_first(rollout: &Rollout) -> Vec<Ordinal> {
     std::iter::once(rollout.stable()).chain(others).collect()
 }
 
-/// Range of an arm's mean that is valid at every evaluation; `None` if too little is known.
+/// A confidence interval for an arm's mean that stays valid however often it is computed; `None` with too little data.
 pub fn mean_interval(experiment: &Experiment, sums: &ArmSums) -> Option<(f64, f64)> {
     let alpha = alpha_of(experiment);
     let interval = match experiment.metric.kind {
         spec::RewardKind::Conversion => {
             let total = sums.total().ok()?;
+            // Rewards of one unit are correlated. The design effect is the factor by which that inflates the variance.
             let design_effect = Repetition::new(&[sums], (0.0, 1.0)).ok()?.design_effect;
             let count = total.count() as f64;
             let sum = total.sum().clamp(0.0, count);

@@ -1,6 +1,6 @@
 //! Explains why a request got its version. The choice is computed again from the id of the decision and its route
-//! revision (epoch). For a routing key, any route can be used. Pure. A decision is one routed prediction request. A
-//! bucket is the hash value of a routing key that rules and weights are compared with.
+//! revision (epoch). A decision is one routed prediction request. A bare routing key can be explained too, with the
+//! route of any epoch. A bucket is the hash value of a routing key that rules and weights are compared with.
 
 use std::sync::Arc;
 
@@ -40,14 +40,14 @@ pub enum RoutingStep {
     /// The node made the decision.
     Made {
         node: NodeId,
-        /// Number of the node's start.
+        /// Counts the starts of the node.
         boot: u32,
         /// Number of the decision since that start.
         sequence: u64,
     },
     /// The route was in force.
     Route {
-        /// Log index that set the route.
+        /// Index of the Raft log entry that set the route.
         epoch: Epoch,
         /// Weights by the label of the version.
         weights: Vec<(String, PartsPerMillion)>,
@@ -126,7 +126,7 @@ pub enum ExplainError {
          another cluster?"
     )]
     UnknownEpoch { model: ModelName, epoch: Epoch },
-    /// The id does not fit the route: a rule, a rollout or an owner is missing.
+    /// The id does not fit the route: a rule, a rollout or the version that owns a bucket is missing.
     #[error(
         "the id does not fit the route of model '{model}' at revision {epoch}: {what} was not there; is it \
          from another cluster?"
@@ -161,7 +161,7 @@ pub fn replay<'a>(
     decision: &Decision,
 ) -> Result<Option<(&'a Arc<RoutedVersion>, f64)>, ExplainError> {
     if let Some(index) = decision.rule {
-        return Ok(Some((&taken_rule(model, decision, index)?.version, 1.0)));
+        return Ok(Some((&find_rule(model, decision, index)?.version, 1.0)));
     }
     if decision.enrolment.is_some() && model.rollout.is_none() {
         return Err(does_not_fit(model, decision, "a rollout".to_owned()));
@@ -193,12 +193,12 @@ pub fn explain(model: &RoutedModel, decision: &Decision) -> Result<Explanation, 
     if pinned {
         steps.push(RoutingStep::Pinned);
     } else if let Some(index) = decision.rule {
-        let rule = taken_rule(model, decision, index)?;
-        steps.push(rule_taken(rule, None));
+        let rule = find_rule(model, decision, index)?;
+        steps.push(rule_taken_step(rule, None));
     } else if !model.rules.is_empty() {
         steps.push(RoutingStep::NoRule { rules: model.rules.len() });
     }
-    finished(model, decision, steps)
+    complete_explanation(model, decision, steps)
 }
 
 /// Explains which version a routing key gets by this route, if the request has only these attributes.
@@ -230,8 +230,8 @@ pub fn explain_key(
         if rule.takes(attributes, key) {
             decision.rule = Some(index);
             let bucket = (portion != PartsPerMillion::ALL).then(|| rule.bucket(key));
-            steps.push(rule_taken(rule, bucket));
-            return finished(model, &decision, steps);
+            steps.push(rule_taken_step(rule, bucket));
+            return complete_explanation(model, &decision, steps);
         }
         steps.push(if rule.is_met_by(attributes) {
             RoutingStep::RuleLeftOut { index, name, bucket: rule.bucket(key), portion }
@@ -243,11 +243,11 @@ pub fn explain_key(
     if model.rollout.as_ref().is_none_or(|rollout| rollout.enrols(decision.enrolment)) {
         decision.arm = Some(Bucket::from_key(&model.arm_salt, key));
     }
-    finished(model, &decision, steps)
+    complete_explanation(model, &decision, steps)
 }
 
-/// Adds the steps of the draws, and the version that they chose.
-fn finished(
+/// Adds the steps that follow the rules (enrolment in a rollout, and assignment by weight), and the chosen version.
+fn complete_explanation(
     model: &RoutedModel,
     decision: &Decision,
     mut steps: Vec<RoutingStep>,
@@ -307,14 +307,14 @@ fn arm_step(
     })
 }
 
-fn rule_taken(rule: &RoutedRule, bucket: Option<Bucket>) -> RoutingStep {
+fn rule_taken_step(rule: &RoutedRule, bucket: Option<Bucket>) -> RoutingStep {
     let index = rule.index;
     let name = rule.name.clone();
     let portion = rule.portion();
     RoutingStep::RuleTaken { index, name, bucket, portion, version: label(&rule.version) }
 }
 
-fn taken_rule<'a>(
+fn find_rule<'a>(
     model: &'a RoutedModel,
     decision: &Decision,
     index: u16,

@@ -28,7 +28,7 @@ const LAST_EVALUATIONS_MAX: usize = 2 * FINISHED_KEPT_MAX;
 /// Used instead of a gate's index for the difference between an arm of an A/B test and the control.
 const DIFFERENCE: u32 = u32::MAX;
 
-/// The log index that started the rollout, the index of the gate in [`gates_of_plan`], and the version.
+/// The Raft log index that started the rollout, the index of the gate in [`gates_of_plan`], and the version.
 type Key = (u64, u32, u64);
 
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub(super) struct GateHistory {
     last_looks: BTreeMap<u64, LastLook>,
     /// Added to the clock of this node while it is behind the points of earlier leaders.
     behind_us: u64,
-    /// For each gate, the time from which its points have changed since they were saved.
+    /// For each gate, the timestamp of its earliest unsaved point.
     unsaved_points: BTreeMap<Key, u64>,
     unsaved_evaluations: BTreeSet<u64>,
 }
@@ -53,8 +53,8 @@ pub struct GateSeries {
 }
 
 impl GateHistory {
-    /// Converts a time of this node's clock to the time at which an evaluation is kept. That is later than
-    /// all earlier points. Otherwise the evaluation would replace those of leaders with other clocks.
+    /// Converts a time of this node's clock to a timestamp that is later than all stored points. Without this, a new
+    /// point would replace the points of an earlier leader whose clock was ahead.
     pub(super) fn time_of(&mut self, unix_us: u64) -> u64 {
         let newest = self.points.values().filter_map(|points| points.last()).map(|point| point.unix_us).max();
         let newest = self.last_looks.values().map(|look| look.unix_us).chain(newest).max();
@@ -67,7 +67,7 @@ impl GateHistory {
         unix_us + self.behind_us
     }
 
-    /// Adds the numbers of an evaluation, unless a gate has none yet.
+    /// Adds a point for each gate and guardrail that has an estimate in this evaluation.
     pub(super) fn add(&mut self, evaluated: &PlannedRollout, unix_us: u64) {
         let rollout = &evaluated.rollout;
         let plan = &evaluated.plan;
@@ -148,7 +148,7 @@ impl GateHistory {
     /// Appends the `newer` points, and drops the existing points that are not older than the first of them.
     fn extend(&mut self, key: Key, newer: Vec<GatePoint>) {
         let Some(from) = newer.first().map(|point| point.unix_us) else { return };
-        if !self.points.contains_key(&key) && self.points.len() >= GATES_MAX && !self.free_capacity(from) {
+        if !self.points.contains_key(&key) && self.points.len() >= GATES_MAX && !self.evict_quiet_gate(from) {
             return;
         }
         let points = self.points.entry(key).or_default();
@@ -166,7 +166,7 @@ impl GateHistory {
 
     /// Evicts the gate that has had no new point for longest. Returns false if all gates have recent points,
     /// because they would then evict each other at every evaluation.
-    fn free_capacity(&mut self, now_us: u64) -> bool {
+    fn evict_quiet_gate(&mut self, now_us: u64) -> bool {
         let newest = |points: &Vec<GatePoint>| points.last().map_or(0, |point| point.unix_us);
         let quiet = self.points.iter().map(|(key, points)| (newest(points), *key)).min();
         let quiet = quiet.filter(|(newest, _)| newest + QUIET_US <= now_us);
@@ -205,7 +205,7 @@ impl GateHistory {
         (!points.is_empty()).then_some(Series { started_at_index, gate, ordinal, points })
     }
 
-    /// The changes since the last call. Merged into the history of that time, they give the present one.
+    /// Returns the changes since the last call, in a form that `merge` can apply. `None` if nothing has changed.
     pub(super) fn take_changed(&mut self) -> Option<GatePoints> {
         let points = std::mem::take(&mut self.unsaved_points);
         let looks = std::mem::take(&mut self.unsaved_evaluations);

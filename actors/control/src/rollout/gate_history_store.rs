@@ -22,7 +22,7 @@ use super::gate_history_file::GateHistoryFile;
 use super::report::RolloutReport;
 use super::rounds::PlannedRollout;
 
-/// Used instead of the log index that started a run, to select all runs.
+/// Used instead of the Raft log index that started a run, to select all runs.
 const ALL_RUNS: u64 = 0;
 const COPY_EVERY: Duration = Duration::from_secs(30);
 /// Shortest time between two copies, which matters when many rollouts finish in a row.
@@ -128,8 +128,8 @@ impl GateHistoryStore {
         Ok(())
     }
 
-    /// Copies and writes while there are rollouts, forever. The result of a rollout that finishes is copied and
-    /// written at once.
+    /// Runs forever. While rollouts are active, it periodically copies the leader's history and writes it to disk. When
+    /// a rollout finishes, it does so at once.
     pub(super) async fn run(self: Arc<Self>) {
         let mut applied = self.consensus.watch_applied();
         let active_count = || self.consensus.applied().state.rollouts.active_count();
@@ -145,17 +145,18 @@ impl GateHistoryStore {
             }
             self.write().await;
             let pause = tokio::time::sleep(COPY_PAUSE);
-            let one_finishes = async {
+            let rollout_finishes = async {
                 loop {
                     let before = std::mem::replace(&mut active, active_count());
+                    // If a rollout was active, the leader may have new points.
                     is_behind |= before > 0;
                     if active < before || applied.changed().await.is_err() {
                         return;
                     }
                 }
             };
-            // Both outcomes lead to the next round.
-            let _ = tokio::time::timeout(COPY_EVERY, one_finishes).await;
+            // The next round starts when a rollout finishes or the timeout expires.
+            let _ = tokio::time::timeout(COPY_EVERY, rollout_finishes).await;
             pause.await;
         }
     }

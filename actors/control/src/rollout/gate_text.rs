@@ -49,7 +49,7 @@ impl GateResult {
     }
 
     pub(super) fn line(&self, version: &str, stable: &str) -> String {
-        let (name, quantity) = self.measured();
+        let (name, quantity) = self.name_and_quantity();
         if self.effect == GateEffect::Idle && quantity != Quantity::Quality {
             return format!("{name}: not checked for {version}, because this stage has no data for it");
         }
@@ -98,7 +98,7 @@ impl GateResult {
         format!("{name}: {}: {verdict}{reason}{}{advice}", finding.numbers(), unmatched.unwrap_or_default())
     }
 
-    fn measured(&self) -> (String, Quantity) {
+    fn name_and_quantity(&self) -> (String, Quantity) {
         let (name, quantity) = match self.gate.test {
             _ if self.counts_rejections => ("rejected requests", Quantity::RateDifference),
             GateTest::ErrorRate { .. } => ("error rate", Quantity::Rate),
@@ -135,11 +135,11 @@ impl Finding<'_> {
         let headline =
             estimate.map_or_else(|| format!("no result for {version}{yet}"), |it| self.describe_estimate(it));
         let bound = if self.quantity == Quantity::Agreement { "minimum" } else { "limit" };
-        // After "0.02 worse", negative bounds would read as better.
+        // After a headline such as "0.02 worse", negative bounds could be misread as "better", so they get a prefix.
         let is_worse = matches!(self.quantity, Quantity::Advantage { .. } | Quantity::Quality)
             && estimate.is_some_and(|estimate| estimate < 0.0);
-        let title = if is_worse { "difference " } else { "" };
-        let mut details = Vec::from_iter(estimate.and_then(|_| Some(format!("{title}{}", self.interval()?))));
+        let interval_prefix = if is_worse { "difference " } else { "" };
+        let mut details = Vec::from_iter(estimate.and_then(|_| Some(format!("{interval_prefix}{}", self.interval()?))));
         details.push(format!("{bound} {}", self.format_value(judgement.threshold)));
         details.push(format!("{}{period}", self.samples(judgement.samples)));
         format!("{headline} ({})", details.join("; "))
@@ -210,8 +210,8 @@ impl Finding<'_> {
     }
 }
 
-/// Formats a share in percent with one decimal. More decimals are shown if rounding would otherwise move the
-/// share onto, across or away from the limit, 0% or 100%.
+/// Formats a share in percent with one decimal. More decimals are shown if rounding would otherwise change how the
+/// share compares with the limit, 0% or 100%. For example, 0.52% is not shown as 0.5% if the limit is 0.5%.
 fn percent(share: f64, limit: f64) -> String {
     let rounded = |share: f64, decimals: i32| {
         let scale = 10_f64.powi(decimals);

@@ -1,4 +1,4 @@
-//! Evaluates each gate of the current stage for each candidate version. Pure. The verdict is pass, fail or
+//! Evaluates each gate of the current stage for each candidate version. The verdict is pass, fail or
 //! inconclusive, and stays valid however often the gate is evaluated. A gate is a statistical check that a candidate
 //! version must pass. Copies are the requests that are mirrored to a shadow version.
 
@@ -66,8 +66,8 @@ pub struct GateResult {
 pub enum GateWindow {
     Stage,
     Window,
-    /// The whole stage, for which the gate would pass. But the leader has seen only this much of the last
-    /// window.
+    /// The numbers cover the whole stage and would pass the gate. But the gate waits, because a new leader has observed
+    /// only this much of the last window.
     NotAllSeen(Duration),
 }
 
@@ -115,6 +115,7 @@ pub fn judge(
                     choose_window(gate, recent, overall, window.partial_span)
                 }
             };
+            // If the version rejects too many requests, that failure replaces the gate's own result.
             let seen = last_window.map_or(measures, |window| &window.measures);
             let turned_away = GateInput { measures: seen, ..context }.excess_rejections(gate);
             let counts_rejections = turned_away.is_some();
@@ -146,7 +147,7 @@ pub fn judge(
     results
 }
 
-/// Rewards and labels are few and may come late, so all of them count.
+/// Whether the test uses a sliding window. Tests of rewards and labels do not, as those are few and may come late.
 fn has_window(test: &GateTest) -> bool {
     !matches!(test, GateTest::RewardDifference { .. } | GateTest::Quality { .. })
 }
@@ -188,7 +189,7 @@ fn is_minimum_threshold(test: &GateTest) -> bool {
     matches!(test, GateTest::Agreement { .. } | GateTest::RewardDifference { .. })
 }
 
-/// Returns the verdicts in a row after this evaluation.
+/// Returns the streaks, updated with the verdicts of this evaluation.
 pub fn streaks_after(before: &Streaks, results: &[GateResult]) -> Streaks {
     results
         .iter()
@@ -207,7 +208,8 @@ pub fn tried_versions(rollout: &Rollout) -> Vec<Ordinal> {
     rollout.versions().into_iter().filter(is_tried).collect()
 }
 
-/// A gate must pass twice in a row. One failure is enough if it is valid at every evaluation. Latencies of
+/// How many consecutive verdicts settle a gate. A quality gate decides once. Other gates must pass twice, but one
+/// failure is usually enough, because their tests allow for repeated evaluation. Latencies of
 /// requests that waited together are not independent samples, so latency gates must fail twice.
 fn hysteresis(test: &GateTest) -> Hysteresis {
     const TWO: NonZeroU32 = NonZeroU32::MIN.saturating_add(1);
@@ -229,7 +231,7 @@ struct GateInput<'a> {
 
 impl GateInput<'_> {
     /// Effect of the gate in this stage. If the stable version gets no traffic any more, its earlier traffic
-    /// is compared, provided that it was enough: no more will come.
+    /// is compared, provided that it has enough samples. Otherwise the gate is idle, because it would wait forever.
     fn effect(&self, gate: &Gate) -> GateEffect {
         let is_shadowed = self.is_shadowed();
         let has_data = match gate.test {
@@ -240,7 +242,7 @@ impl GateInput<'_> {
             }
             GateTest::Agreement { .. } => is_shadowed,
             GateTest::RewardDifference { .. } => !is_shadowed && self.stable_has_traffic(),
-            // If the rollout has gone on after a verdict against it, a user or the plan has accepted that.
+            // A gate that did not pass in an earlier stage is idle, because a user or the plan accepted that result.
             GateTest::Quality { .. } => self.rollout.verdict_of(gate).is_none_or(|(stage, verdict)| {
                 stage == self.rollout.stage || verdict.outcome == QualityOutcome::Passed
             }),
@@ -357,6 +359,7 @@ impl GateInput<'_> {
                 copies.map_or((&nothing, &nothing), |copies| (&copies.live_latency, &copies.latency));
             return latency_ratio(&Sketch(live), &Sketch(own), gate, settings);
         }
+        // `crowded` holds stream rows that were served together. Their latency depends on the version's weight.
         let [stable, own] = [self.stable_requests(), self.measures.requests.get(&self.version)]
             .map(|cell| cell.map(|cell| cell.latency.without(&cell.crowded)).unwrap_or_default());
         latency_ratio(&Sketch(&stable), &Sketch(&own), gate, settings)
@@ -368,7 +371,7 @@ impl GateInput<'_> {
             GuardrailSpec { metric: metric_of(self.rollout.spec.reward()), margin, alpha: settings.alpha };
         let nothing = starling_statistics::sums::ArmSums::default();
         let sums = |version| self.measures.rewards.get(&version).unwrap_or(&nothing);
-        // A bandit keeps all its weights in one stratum.
+        // A bandit's sums mix periods with different traffic weights, so its rewards are compared period by period.
         let slices =
             |version| if self.rollout.is_clustered() { None } else { self.measures.slices.get(&version) };
         let periods = slices(self.rollout.stable())
@@ -501,7 +504,7 @@ pub fn number(value: f64) -> String {
     if !value.is_finite() {
         return if value > 0.0 { "any".to_owned() } else { "-any".to_owned() };
     }
-    // Smaller values are errors of rounding.
+    // Tiny values get scientific notation. Those below 1e-10 are rounding errors, and are shown as 0.
     if (1e-10..1e-5).contains(&value.abs()) {
         return format!("{value:.1e}");
     }

@@ -13,14 +13,14 @@ use super::measures::Measures;
 use starling_serving::traffic::TrafficCell;
 use starling_serving::traffic::stage_traffic::CopyCounts;
 
-/// Counts are kept every quarter of a window. So the numbers cover at least the last three quarters of the
+/// A mark is taken every quarter of a window. So the numbers cover at least the last three quarters of the
 /// window.
 const MARKS_PER_WINDOW: u64 = 4;
 
 /// Earlier counts of one stage, by the length of the window.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Lookback {
-    /// Log time at which the stage began. Another stage begins without counts.
+    /// When the stage began, by the clock of the Raft log. The marks are discarded when a new stage begins.
     stage_start: Option<LogTime>,
     marks: BTreeMap<Millis, VecDeque<Mark>>,
 }
@@ -68,14 +68,14 @@ impl Lookback {
                 continue;
             }
             let mut marks = known.get(&window).cloned().unwrap_or_default();
-            let every = window.as_micros() / MARKS_PER_WINDOW;
-            let is_due = marks.back().is_none_or(|newest| micros_between(newest.at, now) >= every);
+            let mark_interval_us = window.as_micros() / MARKS_PER_WINDOW;
+            let is_due = marks.back().is_none_or(|newest| micros_between(newest.at, now) >= mark_interval_us);
             if is_due && has_all_nodes {
                 let counts = counts.get_or_insert_with(|| Arc::new(Counts::new(measures)));
                 marks.push_back(Mark { at: now, counts: Arc::clone(counts) });
             }
-            // One mark that is old enough is needed, and no earlier ones.
-            while marks.get(1).is_some_and(|second| spans(window, second.at, now)) {
+            // Of the marks that are old enough to cover the window, only the newest is needed.
+            while marks.get(1).is_some_and(|second| covers_window(window, second.at, now)) {
                 marks.pop_front();
             }
             next.marks.insert(window, marks);
@@ -100,7 +100,7 @@ impl Lookback {
             return Some(LastWindow { measures: Measures::default(), partial_span: Some(Duration::ZERO) });
         };
         let seen = Duration::from_micros(micros_between(mark.at, now));
-        let partial_span = (!spans(window, mark.at, now)).then_some(seen);
+        let partial_span = (!covers_window(window, mark.at, now)).then_some(seen);
         Some(LastWindow { measures: mark.counts.since(measures), partial_span })
     }
 }
@@ -125,8 +125,8 @@ impl Counts {
     }
 }
 
-/// Returns the log time at which the stage began. Only the newest epochs are kept. If all of them have the
-/// first weights, the rollout is still in its first stage.
+/// Returns the log time at which the stage began. A rollout keeps only its newest epochs, so the start of the
+/// first stage (stratum 0) is taken from the rollout itself.
 fn stage_started(rollout: &Rollout) -> LogTime {
     let Some(newest) = rollout.epochs.last() else { return rollout.started };
     // The epochs of one stage share a stratum number. The fold goes back in time, so it ends at the first of them.
@@ -137,7 +137,7 @@ fn stage_started(rollout: &Rollout) -> LogTime {
 }
 
 /// Whether a window fits between two moments, at the resolution of the marks.
-fn spans(window: Millis, before: LogTime, after: LogTime) -> bool {
+fn covers_window(window: Millis, before: LogTime, after: LogTime) -> bool {
     micros_between(before, after) >= window.as_micros() / MARKS_PER_WINDOW * (MARKS_PER_WINDOW - 1)
 }
 

@@ -20,7 +20,7 @@ use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::stage_traffic::{CopyCounts, Traffic, stage_epochs};
 use starling_serving::traffic::{CellKey, TrafficCell};
 
-/// If the earlier traffic has this many requests, no older epochs are added.
+/// [`Measures::earlier`] is filled from the newest epoch backward, until it has this many requests.
 const EARLIER_REQUESTS: u64 = 2_000;
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -38,7 +38,7 @@ pub struct Measures {
     pub earlier: TrafficCell,
     /// Rewards for the metrics of the guardrails, by the number of the metric (see [`PRIMARY`]) and version.
     pub guardrails: BTreeMap<(u8, Ordinal), ArmSums>,
-    /// Units of an A/B test that got a response, for each stretch of equal weights. The arms are in the order
+    /// Units of an A/B test that got a response, for each stratum. The arms are in the order
     /// of [`control_first`].
     pub exposures: Vec<StratumCounts>,
     /// For quality gates that have no verdict yet, by their index.
@@ -50,7 +50,7 @@ pub(super) fn are_all_ones(rewards: &Moments) -> bool {
 }
 
 impl Measures {
-    /// Collects the numbers of a rollout. `now` is log time.
+    /// Collects the numbers of a rollout. `now` is the time by the clock of the Raft log.
     pub fn new(rollout: &Rollout, model_id: u64, traffic: &Traffic, now: LogTime) -> Self {
         let mut measures = Self::default();
         let (first, last) = stage_epochs(rollout);
@@ -73,6 +73,7 @@ impl Measures {
             let arms = control_first(rollout);
             measures.exposures = units_by_arm(rollout, model_id, &traffic.exposures, &arms);
         }
+        // `missing` defines a default reward for the predictions that get none in time.
         match rollout.spec.reward().and_then(|reward| reward.missing) {
             Some(missing) if rollout.is_clustered() => {
                 measures.add_rewards(with_missing_by_unit(rollout, missing, now))
@@ -83,8 +84,8 @@ impl Measures {
         measures
     }
 
-    /// If rewards were retracted before they arrived, a cell has a negative count. It is left out until the
-    /// rest arrives.
+    /// Sums the cells by time slice and by stratum. A count can be negative if a retraction arrives before the reward
+    /// that it retracts. Such a sum is left out.
     fn add_rewards(&mut self, cells: impl Iterator<Item = (RewardCell, RewardTotals)>) {
         // Keyed by (arm, time slice).
         let mut slices: BTreeMap<(Ordinal, u32), RewardTotals> = BTreeMap::new();
@@ -100,7 +101,7 @@ impl Measures {
         }
         for ((arm, slice), totals) in slices {
             let Some(moments) = moments(&totals) else { continue };
-            // An overflow would be left out, but cannot happen, because rewards are bounded.
+            // `add` fails on overflow, which cannot happen, because rewards are bounded.
             let _ = self.slices.entry(arm).or_default().add(BatchNumber(slice.into()), &moments);
         }
         for ((metric, arm, stratum, cluster), totals) in strata {
@@ -145,10 +146,10 @@ impl Measures {
 /// Requests of the newest epochs at which the stable version had all traffic. Only as many epochs are used as
 /// needed, so that the load was similar and the traffic is recent.
 fn earlier_traffic(rollout: &Rollout, stable: VersionId, traffic: &Traffic) -> TrafficCell {
-    let had_all = |known: &&RolloutEpoch| {
+    let is_stable_only = |known: &&RolloutEpoch| {
         known.table.intervals().iter().all(|interval| interval.owner == stable.ordinal)
     };
-    let first_shared = rollout.epochs.iter().find(|known| !had_all(known));
+    let first_shared = rollout.epochs.iter().find(|known| !is_stable_only(known));
     let end = first_shared.map_or_else(|| rollout.started_at.get(), |known| known.epoch.get());
     let epochs = CellKey { version: stable, epoch: 0 }..CellKey { version: stable, epoch: end };
     let mut earlier = TrafficCell::default();
@@ -161,8 +162,8 @@ fn earlier_traffic(rollout: &Rollout, stable: VersionId, traffic: &Traffic) -> T
     earlier
 }
 
-/// Returns the weights in force, in order of ordinal and without zeroes. For a bandit, these were published
-/// last; for a rollout that is over, they are the ones that it has left behind.
+/// Returns the weights in force, in order of ordinal and without zeroes. For a bandit, these are the latest
+/// published weights. For a finished rollout, they are the weights with which it ended.
 pub fn weights_in_force(rollout: &Rollout) -> BTreeMap<Ordinal, u32> {
     if rollout.is_over() {
         return rollout.after.iter().map(|(version, weight)| (*version, weight.get())).collect();

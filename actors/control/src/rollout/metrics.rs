@@ -2,7 +2,7 @@
 //! the cluster. Weights, phases and rewards come from the replicated state and are the same on every node.
 //! Only the leader shows the verdicts of gates and the estimates for arms.
 //!
-//! The series of a rollout are removed when it is over. Labels are names that were accepted, and at most
+//! The series of a rollout are removed when it is over. Label values come from the cluster's state, and at most
 //! [`ROLLOUTS_MAX`] rollouts have series.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -55,19 +55,19 @@ pub struct RolloutMetrics {
 
 #[derive(Debug, Default)]
 struct RolloutSeries {
-    /// The rollout whose rewards are shown. They are not added up again while it has not changed.
+    /// The state of the rollout from which the reward gauges were computed. It is used to detect changes.
     rewards_of: Weak<Rollout>,
     model: String,
-    arms: HashMap<Ordinal, DisplayedArm>,
+    arms: HashMap<Ordinal, ArmSeries>,
     /// The gates that have a series, by version and gate.
     gates: BTreeSet<(String, String)>,
 }
 
 #[derive(Debug)]
-struct DisplayedArm {
+struct ArmSeries {
     labels: [String; 4],
     /// All requests to the version on this node so far, those before the rollout included. This total only
-    /// grows, even when epochs are merged.
+    /// grows, even when the counts of old route revisions are merged.
     counted: TrafficCell,
 }
 
@@ -143,11 +143,11 @@ impl RolloutMetrics {
     }
 
     /// Updates the series from the counts of this node and the replicated state. Called about once a second.
-    pub fn observe(&self, state: &State, own: &Ledger) {
+    pub fn observe(&self, state: &State, local_counts: &Ledger) {
         let models =
             state.rollouts.active().filter_map(|rollout| state.models.get(rollout.spec.model.as_str()));
         let requests =
-            models.flat_map(|model| own.cells_of(model.id)).map(|(key, cell)| (*key, cell.clone()));
+            models.flat_map(|model| local_counts.cells_of(model.id)).map(|(key, cell)| (*key, cell.clone()));
         let traffic = Traffic { requests: requests.collect(), ..Traffic::default() };
         let mut published = self.published.lock();
         let mut active: BTreeSet<&RolloutName> = BTreeSet::new();
@@ -160,7 +160,7 @@ impl RolloutMetrics {
             published.keys().filter(|name| !active.contains(name)).cloned().collect();
         for name in over {
             if let Some(gone) = published.remove(&name) {
-                self.forget(&name, &gone);
+                self.remove_series(&name, &gone);
             }
         }
     }
@@ -175,7 +175,7 @@ impl RolloutMetrics {
         let Some(model) = state.models.get(rollout.spec.model.as_str()) else { return };
         published.model = model.name.to_string();
         let newest = Arc::downgrade(rollout);
-        // With time, more decisions without a reward count.
+        // With `missing`, unrewarded predictions get a default after a delay, so the sums change with time alone.
         let counts_missing = rollout.spec.reward().is_some_and(|reward| reward.missing.is_some());
         let has_changed = counts_missing || !newest.ptr_eq(&published.rewards_of);
         let measures = has_changed.then(|| Measures::new(rollout, model.id, traffic, state.cluster.log_time));
@@ -184,7 +184,7 @@ impl RolloutMetrics {
         let started = rollout.started_at.get();
         for version in rollout.versions() {
             let id = VersionId { model_id: model.id, ordinal: version };
-            let arm = published.arms.entry(version).or_insert_with(|| DisplayedArm {
+            let arm = published.arms.entry(version).or_insert_with(|| ArmSeries {
                 labels: [
                     model.name.to_string(),
                     label(model, version),
@@ -216,7 +216,7 @@ impl RolloutMetrics {
     }
 
     /// Adds the requests since the last call.
-    fn count(&self, arm: &mut DisplayedArm, cell: TrafficCell) {
+    fn count(&self, arm: &mut ArmSeries, cell: TrafficCell) {
         let labels = arm.labels.each_ref().map(String::as_str);
         let increase = |now: u64, before: u64| now.saturating_sub(before);
         self.requests.with_label_values(&labels).inc_by(increase(cell.requests, arm.counted.requests));
@@ -261,8 +261,8 @@ impl RolloutMetrics {
         self.gate.reset();
     }
 
-    fn forget(&self, name: &RolloutName, gone: &RolloutSeries) {
-        // If a series does not exist, it need not be removed.
+    fn remove_series(&self, name: &RolloutName, gone: &RolloutSeries) {
+        // Removal fails if a series was never created, which is harmless.
         for arm in gone.arms.values() {
             let labels = arm.labels.each_ref().map(String::as_str);
             let _ = self.requests.remove_label_values(&labels);
@@ -312,6 +312,7 @@ pub(crate) fn webhook_outcomes(registry: &Registry) -> Result<IntCounterVec, pro
         &["outcome", "reason"],
         "Notifications of rollouts and alerts, by outcome and reason for failure",
     )?;
+    // Creates the series of successes, which have no reason, so that it is exported before the first delivery.
     outcomes.with_label_values(&["delivered", ""]);
     Ok(outcomes)
 }
@@ -444,9 +445,9 @@ mod tests {
             world.apply(RolloutCommand::Publish { step, weights }).unwrap();
             let epoch = world.rollout().epochs.last().unwrap().epoch.get();
             recorder.record(CellKey { version, epoch }, RequestOutcome::Answered(Duration::from_millis(1)));
-            let own = recorder.read_by_stage(&stage_starts(&world.cluster.state));
-            world.traffic.requests = own.cells().map(|(key, cell)| (*key, cell.clone())).collect();
-            metrics.observe(&world.cluster.state, &own);
+            let local_counts = recorder.read_by_stage(&stage_starts(&world.cluster.state));
+            world.traffic.requests = local_counts.cells().map(|(key, cell)| (*key, cell.clone())).collect();
+            metrics.observe(&world.cluster.state, &local_counts);
         }
         let measures = world.measures();
         assert_eq!((measures.requests[&CANDIDATE].requests, measures.served_count(CANDIDATE)), (300, 300));

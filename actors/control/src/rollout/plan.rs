@@ -1,10 +1,10 @@
-//! Decides what to do with one rollout now. Pure: the result depends only on the state of the rollout, the counts of
+//! Decides what to do with one rollout now. The result depends only on the state of the rollout, the counts of
 //! all nodes, log time, and the memory of earlier evaluations. A held rollout is stopped until a user decides how it
 //! continues.
 //!
 //! Versions that no node can serve are checked first, then gates and guardrails, both in every phase. For a
 //! running rollout the next question is whether its stage is over, or its arms have a winner. The plan names
-//! everything that is missing. No version is promoted for lack of data.
+//! every condition that is still unmet. A version is never promoted without enough data.
 
 mod absent;
 mod arms;
@@ -37,7 +37,7 @@ pub struct PlanInput<'a> {
     pub rollout: &'a Rollout,
     pub model: &'a Model,
     pub measures: &'a Measures,
-    /// Log time.
+    /// The time by the clock of the Raft log (log time).
     pub now: LogTime,
     /// The feature level that every member supports.
     pub feature_level: FeatureLevel,
@@ -73,7 +73,7 @@ pub struct PlanMemory {
     streaks: Streaks,
     p_values: RunningPValues,
     lookback: Lookback,
-    /// Whether this run was held for its declined requests, which happens once.
+    /// Whether this run has already been held because a version declined requests. That is done only once per run.
     declines_are_known: bool,
 }
 
@@ -129,8 +129,8 @@ struct StepDecision {
 }
 
 impl PlanMemory {
-    /// Returns the parts that still count. Streaks end with their stage, the lookback with the run. The
-    /// p-values of arms end when a command changes the rollout, because it may have dropped their rewards.
+    /// Returns the parts that are still valid. A new stage resets the streaks, and a new run resets everything. The
+    /// p-values of arms are reset when a command changes the rollout, because it may have dropped their rewards.
     fn still_valid(&self, rollout: &Rollout) -> Self {
         let run = rollout.started_at;
         let stage = rollout.stage;
@@ -165,6 +165,7 @@ pub fn plan(input: &PlanInput<'_>) -> RolloutPlan {
     let last_windows = windows().filter_map(with_counts).collect();
     let gates = judge(rollout, &stage, input.measures, &last_windows, &memory.streaks);
     let arms = arms::analyze(input, &memory.p_values);
+    // A step is deferred if it would give traffic to a version that no live node has loaded.
     let decided = absent::defer(input, decide(input, &stage, &gates, &arms, memory.declines_are_known));
     memory.streaks = streaks_after(&memory.streaks, &gates);
     if let ArmsAnalysis::Experiment(analysis) = &arms {
@@ -204,7 +205,7 @@ fn decide(
         }
         RolloutPhase::Held { reason } => {
             let name = &rollout.name;
-            // A gate that has decided would only hold the rollout again.
+            // An inconclusive quality verdict is final and would hold the rollout again, so `resume` is not offered.
             let is_final = rollout.verdicts.iter().any(|(stage, verdict)| {
                 *stage == rollout.stage && verdict.outcome == QualityOutcome::Inconclusive
             });
@@ -226,16 +227,16 @@ fn decide(
     }
 }
 
-/// Returns the tried versions that no node can serve, with the reasons. Each version was ready when it was
+/// Returns the candidate versions that no node can serve, with the reasons. Each version was ready when it was
 /// chosen and cannot be deleted during the rollout, so the nodes must have lost it.
 fn unservable(input: &PlanInput<'_>) -> Vec<(Ordinal, String)> {
-    let refusal_reason = |version: Ordinal| {
+    let describe_loss = |version: Ordinal| {
         let reason = input.gone.get(&version)?;
         let reason = reason.as_ref().map(|reason| format!(": {reason}")).unwrap_or_default();
         Some(format!("no live node has {} loaded any more{reason}", input.label(version)))
     };
     let tried = tried_versions(input.rollout).into_iter();
-    tried.filter_map(|version| Some((version, refusal_reason(version)?))).collect()
+    tried.filter_map(|version| Some((version, describe_loss(version)?))).collect()
 }
 
 /// The stable version gets all traffic back. If an experiment has other arms left, only the traffic of these
@@ -247,9 +248,9 @@ fn roll_back_versions(
     evidence: Vec<Measure>,
 ) -> StepDecision {
     let rollout = input.rollout;
-    let is_left = |arm: &Arm| arm.version != rollout.stable() && !versions.contains(&arm.version);
+    let is_remaining_candidate = |arm: &Arm| arm.version != rollout.stable() && !versions.contains(&arm.version);
     let step = input.step(reason.clone(), evidence);
-    if input.feature_level < SECOND_FORMAT_SINCE || !rollout.arms_taking_part().any(is_left) {
+    if input.feature_level < SECOND_FORMAT_SINCE || !rollout.arms_taking_part().any(is_remaining_candidate) {
         let what = format!("{} gets everything back: {reason}", input.label(rollout.stable()));
         return StepDecision::with_command(RolloutCommand::RollBack { step }, what);
     }
@@ -318,6 +319,7 @@ impl PlanInput<'_> {
 
     fn step(&self, reason: String, mut evidence: Vec<Measure>) -> StepHeader {
         evidence.truncate(EVIDENCE_MAX);
+        // Members that run an older release do not know these fields.
         if self.feature_level < SECOND_FORMAT_SINCE {
             evidence.iter_mut().for_each(|measure| {
                 measure.threshold = None;
@@ -385,7 +387,7 @@ pub fn outcome_name(ending: RolloutOutcome) -> &'static str {
     }
 }
 
-/// A plan has at least one stage. If it had none, this one would demand nothing.
+/// A stage without requirements. It is only a fallback, because every valid plan has at least one stage.
 fn empty_stage(rollout: &Rollout) -> Stage {
     use starling_domain::rollouts::StageKind;
     use starling_domain::rollouts::spec::Millis;

@@ -1,5 +1,5 @@
 //! Turns a comparison of two versions into the verdict of a quality gate, and a stored verdict into a test result.
-//! Pure. An obstacle is anything other than too few labels that prevents a verdict. Events are the units (such as
+//! An obstacle is anything other than too few labels that prevents a verdict. Events are the units (such as
 //! users) whose label is of the rarer class.
 
 use starling_domain::rollouts::quality::{QualityOutcome, QualityVerdict, VerdictReason};
@@ -25,13 +25,13 @@ pub struct QualityProgress {
     pub labels: u64,
     /// The reason why there is no verdict, other than too few labels.
     pub obstacle: Option<String>,
-    /// The first of the measurements in a row that have found an obstacle.
+    /// The time since which every measurement has found an obstacle.
     pub obstacle_since: Option<LogTime>,
-    /// Labels that have arrived and do not count, while they outnumber those that do.
+    /// Number of labels that are unusable or match no prediction. It is 0 unless they outnumber `labels`.
     pub unmatched: u64,
-    /// The units with the rarer label, if the gate has its labels and waits for more of these.
+    /// The number of events so far. Set only if the gate has enough labels but too few events.
     pub too_few_events: Option<u64>,
-    /// The version whose metric is unknown meanwhile, with the reason. More events may not remove it.
+    /// With too few events, names a version whose metric cannot be computed, and the reason. More events may not help.
     pub unknown: Option<String>,
 }
 
@@ -55,6 +55,7 @@ pub(super) fn undecided(rollout: &Rollout) -> Vec<Gate> {
     gates_of(rollout, &stage).filter(is_open).cloned().collect()
 }
 
+/// Returns the gate's verdict, or its progress as `Err` if there is no verdict yet.
 /// `response` compares the candidate with the stable version, with 95% intervals. `index` is that of the gate.
 pub(super) fn conclude(
     index: u32,
@@ -97,7 +98,8 @@ pub(super) fn conclude(
     };
     let (difference, unknown) = difference(compared, metric.name(), measured, labels);
     let unscored = (failures > 0).then_some(VerdictReason::UnscoredRows(failures));
-    // The worst prediction of the sample may be so good that a wide margin allows any number of failures.
+    // A row on which the candidate fails is scored as the worst prediction of the sample. That penalty can be too mild
+    // to fail a gate with a wide margin, so the share of failures has its own limit.
     let has_many_failures = !metric.is_of_rankings()
         && (labels.saturating_sub(failures) as f64) < COMPARED_SHARE_MIN * labels as f64;
     let (outcome, judgement, reason) = match evidence(
@@ -183,7 +185,8 @@ pub(super) fn conclude(
     Ok(QualityVerdict { gate: index, outcome, labels, advantage, lower, upper, reason })
 }
 
-/// The difference with the candidate's failures, and the reason if it or a version's metric is unknown.
+/// Returns the difference between the versions in a metric, including the rows on which the candidate failed. If it
+/// cannot be computed, the second value is the reason.
 fn difference<'a>(
     compared: &'a QualityComparison,
     name: &str,

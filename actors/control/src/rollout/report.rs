@@ -37,7 +37,7 @@ pub struct VersionReport {
     pub requests: u64,
     /// Requests that failed by no fault of the caller.
     pub errors: u64,
-    /// Requests in which a looked-up input got its default.
+    /// Requests in which a feature lookup fell back to a default value.
     pub defaulted: u64,
     /// Median latency; `None` if there are no responses.
     pub latency_p50: Option<Duration>,
@@ -50,7 +50,7 @@ pub struct VersionReport {
     pub rewards: u64,
     /// Mean of the rewards; `None` if there are none.
     pub reward_mean: Option<f64>,
-    /// Range of the mean. For an arm of an A/B test, it is valid at every evaluation. For an arm of a bandit,
+    /// Interval estimate of the mean. In an A/B test, it stays valid however often it is computed. For a bandit,
     /// it extends two standard deviations to each side.
     pub reward_interval: Option<(f64, f64)>,
     /// Probability of being the best arm, from 0 to 1; only for bandits.
@@ -120,7 +120,7 @@ pub struct GateNumbers {
     pub lower: Option<f64>,
     /// Upper bound of the estimate; `None` if it is not known.
     pub upper: Option<f64>,
-    /// Number of samples, of the version that has fewer.
+    /// Number of samples. If two versions are compared, it is the smaller of their counts.
     pub samples: u64,
     /// The gate does not pass with fewer samples.
     pub samples_needed: u64,
@@ -145,7 +145,7 @@ pub struct NextStep {
     pub what: String,
     /// The missing conditions, for display. If there are none, the step comes at the next evaluation.
     pub waits_for: Vec<String>,
-    /// Log time that must pass before the step; `None` if it waits for no time.
+    /// Time that must still pass before the step, by the clock of the Raft log; `None` if there is no such delay.
     pub not_before: Option<Duration>,
 }
 

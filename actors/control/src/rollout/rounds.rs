@@ -1,5 +1,5 @@
-//! One pass over all rollouts that are due. Keeps the time of each rollout's next evaluation, and the memory
-//! of the last one. Uses no clock and no network.
+//! One pass over all rollouts that are due. Keeps the time of each rollout's next evaluation, and the state
+//! that the last one left for it (`PlanMemory`). Uses no clock and no network.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub struct RoundInput<'a> {
     pub state: &'a State,
     /// The counts of all nodes.
     pub traffic: &'a Traffic,
-    /// Log time.
+    /// The time by the clock of the Raft log.
     pub now: LogTime,
     /// Live nodes whose present counts are not known.
     pub unreported: &'a [NodeId],
@@ -87,7 +87,8 @@ impl RoundInput<'_> {
     fn outages(&self, rollout: &Rollout, model: &Model) -> Vec<String> {
         let mut outages = self.failing_stores(rollout, model);
         let Drops { through_index, are_continuing } = self.traffic.drops;
-        // A/B tests and bandits have only one stage, so they would never continue.
+        // Dropped counts make the stage in which they were dropped unreliable. A/B tests and bandits have only one
+        // stage and would be blocked forever, so they wait only while counts are still being dropped.
         let lacks_counts = match rollout.spec.strategy {
             Strategy::AbTest(_) | Strategy::Bandit(_) => are_continuing,
             _ => {
@@ -101,7 +102,7 @@ impl RoundInput<'_> {
         outages
     }
 
-    /// Describes the failing stores from which a version that the rollout tries gets an input.
+    /// Describes the failing feature stores that supply an input of a candidate version.
     fn failing_stores(&self, rollout: &Rollout, model: &Model) -> Vec<String> {
         if self.failing_lookups.is_empty() {
             return Vec::new();
@@ -110,12 +111,12 @@ impl RoundInput<'_> {
             Vec::from_iter(tried_versions(rollout).iter().filter_map(|ordinal| model.versions.get(ordinal)));
         let outage = |lookup: BoundLookup| {
             let reason = self.failing_lookups.get(&lookup.name)?;
-            let is_taken =
+            let is_used =
                 |input: &BoundInput| tried.iter().any(|version| version.signature.knows_input(&input.name));
             lookup
                 .inputs
                 .iter()
-                .any(is_taken)
+                .any(is_used)
                 .then(|| format!("the store of lookup {} to work again ({reason})", lookup.name))
         };
         bindings::for_model(self.state, model.name.as_str()).into_iter().filter_map(outage).collect()

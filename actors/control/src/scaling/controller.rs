@@ -87,7 +87,7 @@ impl ScaleController {
     }
 }
 
-/// `live` are the nodes that gossip reports as alive. Pure.
+/// `live` are the nodes that gossip reports as alive.
 fn observation(
     state: &State,
     voters: &[NodeId],
@@ -109,7 +109,8 @@ fn observation(
         voters: u32::try_from(voters.len()).unwrap_or(u32::MAX),
         ..Observation::default()
     };
-    // An ordinary node that an autoscaler has stopped stays a member for days, without a vote. Nothing waits for it.
+    // If an autoscaler stops a node that runs without `--non-voting`, that node stays a member for days, without a
+    // vote. Its missing report must not make the observation incomplete.
     let was_scaled_in = |member: &Member| {
         let id = &member.node_id;
         !health.healthy.contains(id) && !live.contains(id) && !voters.contains(id) && !is_non_voting(member)

@@ -31,7 +31,7 @@ type VersionKey = (u64, u64);
 pub(super) struct Demand {
     /// The work of online requests.
     pub serving: f64,
-    /// Also the work that runs at a lower priority, which takes whatever CPU time is left.
+    /// `serving` plus the batch work, which runs at a lower priority and takes whatever CPU time is left.
     pub with_batch: f64,
     /// The work of versions with `device: gpu`, which other nodes cannot take.
     pub on_gpus: f64,
@@ -138,8 +138,8 @@ impl<'a> ClusterUsage<'a> {
         nodes_for(work.fold(0.0, f64::max), TARGET_UTILIZATION)
     }
 
-    /// Applies only if the cluster is short of CPU. Otherwise the rejections have another cause, and would multiply
-    /// the CPU time that every node uses while idle, so that each new node would ask for more.
+    /// The factor by which CPU use would be higher without rejections. It is 1 unless the cluster is short of CPU.
+    /// With spare CPU, the factor would multiply each node's idle CPU use, so every new node would raise the demand.
     fn cpu_correction(&self) -> f64 {
         let spare: f64 =
             self.nodes.iter().map(|(load, weight)| (TARGET_UTILIZATION - load.cpu) * weight).sum();
@@ -164,7 +164,7 @@ impl VersionUsage {
         correction(self.answered as f64, self.rejected as f64)
     }
 
-    /// A version cannot use more nodes than it has replicas, so it never asks for more.
+    /// Like `correction`, but capped so that the version's work needs no more nodes than it has replicas.
     fn busy_correction(&self) -> f64 {
         match self.replicas {
             Some(replicas) => self.correction().min(f64::from(replicas) * TARGET_UTILIZATION / self.busy),

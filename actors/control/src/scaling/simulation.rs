@@ -1,5 +1,5 @@
-//! Tests the formula and the stabilizer in a closed loop: a simulated autoscaler follows the number, and simulated nodes
-//! report what the load does to them. Each seed has its own load, delays and elections.
+//! Tests the computation of `nodesWanted` in a closed loop: a simulated autoscaler follows that number, and simulated
+//! nodes report their utilization. Each seed has its own load, delays and elections.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -13,13 +13,13 @@ use super::demand::{ClusterUsage, Demand};
 use super::stabilizer::{Observation, STABILIZATION_WINDOW, Stabilizer};
 
 const TICK: Duration = Duration::from_secs(10);
-const MINUTE: usize = 6;
+const MINUTE_TICKS: usize = 6;
 const VOTERS: usize = 3;
-const SPIKE_BEGINS: usize = 10 * MINUTE;
-const SPIKE_ENDS: usize = 45 * MINUTE;
-const END: usize = 80 * MINUTE;
+const SPIKE_BEGINS: usize = 10 * MINUTE_TICKS;
+const SPIKE_ENDS: usize = 45 * MINUTE_TICKS;
+const END: usize = 80 * MINUTE_TICKS;
 /// The size must not change during this time before the end of the spike, and before the end of the simulation.
-const SETTLED_FOR: usize = 10 * MINUTE;
+const SETTLED_FOR: usize = 10 * MINUTE_TICKS;
 const REQUESTS_PER_NODE_AND_TICK: f64 = 10_000.0;
 
 #[derive(Debug, Clone, Copy)]
@@ -59,13 +59,13 @@ impl Scenario {
             is_cpu_bound: random.random(),
             idle_cpu: random.random_range(0.01..0.1),
             replicas: if random.random_bool(0.2) { random.random_range(1..=5) } else { 0 },
-            start_ticks: random.random_range(1..=3 * MINUTE),
+            start_ticks: random.random_range(1..=3 * MINUTE_TICKS),
             poll_ticks: random.random_range(1..=3),
         }
     }
 
     fn load(&self, tick: usize) -> f64 {
-        let ramp = |from: usize| (tick.saturating_sub(from) as f64 / (10 * MINUTE) as f64).min(1.0);
+        let ramp = |from: usize| (tick.saturating_sub(from) as f64 / (10 * MINUTE_TICKS) as f64).min(1.0);
         let is_spike = (SPIKE_BEGINS..SPIKE_ENDS).contains(&tick);
         let height = match self.shape {
             Shape::Step => f64::from(is_spike),
@@ -81,7 +81,7 @@ impl Scenario {
         for (index, node) in nodes.iter_mut().enumerate() {
             let offered = if index < holders { load / holders as f64 } else { 0.0 };
             node.push_front((offered.min(capacity), (offered - capacity).max(0.0)));
-            node.truncate(MINUTE);
+            node.truncate(MINUTE_TICKS);
         }
     }
 
@@ -107,7 +107,7 @@ impl Scenario {
         let mut starting: Vec<usize> = Vec::new();
         let mut scale = None;
         let mut sizes = Vec::new();
-        let election = random.random_range(1..SPIKE_ENDS + 5 * MINUTE);
+        let election = random.random_range(1..SPIKE_ENDS + 5 * MINUTE_TICKS);
         for tick in 0..END {
             now += TICK;
             nodes.extend(starting.extract_if(.., |at| *at <= tick).map(|_| Node::new()));
@@ -141,7 +141,7 @@ impl Scenario {
         sizes
     }
 
-    /// The sizes at which this load keeps the nodes between 55% and 73% busy.
+    /// Whether this load keeps `size` nodes between 55% and 73% busy. With fixed replicas, only a maximum is checked.
     fn fits(&self, load: f64, size: usize) -> bool {
         let idle = if self.is_cpu_bound { self.idle_cpu } else { 0.0 };
         let nodes_at = |utilization: f64| ((load / (utilization - idle)).ceil() as usize).max(VOTERS);

@@ -1,5 +1,5 @@
 //! Turns the demand into a number of nodes that an autoscaler can follow without oscillating. The number rises at once,
-//! and falls only when fewer nodes would have been enough for a whole stabilization window. Pure.
+//! and falls only when fewer nodes would have been enough for a whole stabilization window.
 //!
 //! An autoscaler adds and removes only nodes that run with `--non-voting`. The other nodes are called fixed.
 
@@ -26,7 +26,7 @@ pub(super) struct Observation {
     pub demand: Demand,
     /// A number of nodes on which all replicas are sure to fit. Fewer may do.
     pub nodes_for_memory: u32,
-    /// Whether a replica does not fit, and would on a new node.
+    /// Whether a replica lacks memory on the present nodes, but would fit on a new node.
     pub needs_memory: bool,
     /// False if a node that may be serving requests has not reported its load.
     pub is_complete: bool,

@@ -493,10 +493,10 @@ impl Unit {
         let number = |text: &str| {
             text.trim().parse::<f64>().ok().filter(|number| number.is_finite() && *number >= 0.0)
         };
-        if let Some(readings) = both_readings(text)
+        if let Some(suggestions) = suggest_percentages(text)
             && self == Self::Ratio
         {
-            return Err(format!("is '{text}': say {readings}"));
+            return Err(format!("is '{text}': say {suggestions}"));
         }
         let (read, example) = match self {
             Self::Ratio => (text.strip_suffix('%').and_then(number).map(|percent| percent / 100.0), "1%"),
@@ -504,8 +504,8 @@ impl Unit {
                 (starling_timing::duration::parse(text).map(|time| time.as_micros() as f64 / 1e6), "200ms")
             }
             Self::Rate => {
-                let rate = text.split_once('/').and_then(|(count, of)| {
-                    let seconds = match of.trim() {
+                let rate = text.split_once('/').and_then(|(count, period)| {
+                    let seconds = match period.trim() {
                         "s" => 1.0,
                         "min" | "m" => 60.0,
                         "h" => 3_600.0,
@@ -542,8 +542,8 @@ impl Unit {
     }
 }
 
-/// Suggests both readings of a number below 1 without a unit: `0.5` may mean 50% or 0.5%.
-fn both_readings(text: &str) -> Option<String> {
+/// Suggests both interpretations of a number below 1 without a unit: `0.5` may mean 50% or 0.5%.
+fn suggest_percentages(text: &str) -> Option<String> {
     let part = text.trim().parse::<f64>().ok().filter(|part| *part > 0.0 && *part < 1.0)?;
     Some(format!("{} or {}%", format_number(part * 100.0, 6, "%"), text.trim()))
 }

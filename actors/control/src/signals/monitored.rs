@@ -12,7 +12,7 @@ use starling_proto::peer::NodeReport;
 use super::{ObjectRef, Signal, Unit};
 use crate::duration::rounded;
 
-/// Every kind of resource must implement this, so none can fail unnoticed by oversight.
+/// Every kind of resource must implement this, so that no kind is accidentally left without monitoring.
 pub trait Monitored {
     /// The signals that this kind measures. Alerts can watch each of them, and `starling status` shows those
     /// whose unit is [`Unit::Fact`] while they are true.
@@ -54,7 +54,7 @@ impl<'a> ClusterView<'a> {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Reading {
     pub subject: ObjectRef,
-    /// The subject's text, by which readings are sorted and episodes are stored.
+    /// The subject as text, such as `model digits`. It is the sort key of readings, and the key of stored alert states.
     pub about: Rc<str>,
     /// `None` if there is no data.
     pub value: Option<f64>,
@@ -62,7 +62,7 @@ pub struct Reading {
     pub interval: Option<(f64, f64)>,
     /// Number of requests behind the value, or of rows for drift and model quality.
     pub requests: u64,
-    /// The reason for a fact, and details for drift, for an expiry and for missing requests.
+    /// Explains why a fact is true. For other signals it adds details, such as what has drifted or why data is missing.
     pub reason: String,
     /// The time at which a fact became true, if it is known.
     pub since: Option<Timestamp>,
@@ -98,7 +98,7 @@ impl Reading {
         self.describe_as(signal, signal.name())
     }
 
-    /// A custom metric has a different name than its signal.
+    /// Like `describe`, but shows `name` instead of the signal's name, as a custom metric needs.
     pub(crate) fn describe_as(&self, signal: Signal, name: &str) -> String {
         let caveat = match (self.is_incomplete, signal.is_request_metric()) {
             (false, _) => String::new(),

@@ -115,7 +115,7 @@ impl fmt::Display for ObjectRef {
     }
 }
 
-/// Also reads the spelling of events, which has a slash after the kind.
+/// Parses the display text, such as `job nightly`, and also the form that events use, such as `job/nightly`.
 impl FromStr for ObjectRef {
     type Err = InvalidObjectRef;
 

@@ -18,7 +18,7 @@ use super::{FILES_MAX, FileLayout, ResolvedSource, SourceError, changed, externa
 pub(super) const SCHEMES: [&str; 7] = ["s3", "s3a", "gs", "az", "azure", "abfs", "abfss"];
 /// Bytes that are read in one request.
 const CHUNK_BYTES: u64 = 8 << 20;
-/// The client of a bucket would retry for much longer.
+/// Limits the wait for a listing, because the storage client on its own would retry for much longer.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A file in a bucket.
@@ -49,12 +49,13 @@ pub trait Buckets: Send + Sync {
 }
 
 pub(super) async fn resolve(address: &str, buckets: &dyn Buckets) -> Result<ResolvedSource, SourceError> {
-    let late = |_| SourceError::Unavailable(format!("{address}: no response within {LIST_TIMEOUT:?}"));
-    let listing = tokio::time::timeout(LIST_TIMEOUT, list(address, buckets)).await.map_err(late)??;
+    let timed_out = |_| SourceError::Unavailable(format!("{address}: no response within {LIST_TIMEOUT:?}"));
+    let listing = tokio::time::timeout(LIST_TIMEOUT, list(address, buckets)).await.map_err(timed_out)??;
+    // The pin identifies the present content, so that a later download can detect a change.
     let pin = tag_of(&without_folder_markers(&listing));
     let scheme = address.split_once("://").map_or("", |(scheme, _)| scheme);
     Ok(ResolvedSource {
-        // Earlier releases counted the markers, and labels must not change with an upgrade.
+        // The label's hash includes folder markers, as in earlier releases, so that an upgrade changes no label.
         default_label: label_from_tag(scheme, &tag_of(&listing)),
         fingerprint: fingerprint([address, pin.as_str()]),
         source: address.to_owned(),

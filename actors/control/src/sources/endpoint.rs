@@ -34,7 +34,7 @@ pub(super) struct SourceServer {
 }
 
 impl SourceServer {
-    /// A user and a password in the address are its credentials, unless there are others.
+    /// If `credentials` is `None`, the user and the password in the address are used.
     pub(super) fn new(client: Client, address: &Url, credentials: Option<Credentials>) -> Self {
         let mut base = address.clone();
         // These fail only for addresses without a host, which have no user.
@@ -52,7 +52,7 @@ impl SourceServer {
         }
     }
 
-    /// Returns an address below that of the server. The names are encoded.
+    /// Appends path segments and query parameters to the base URL, and percent-encodes them.
     pub(super) fn url<'a>(
         &self,
         path: impl IntoIterator<Item = &'a str>,
@@ -89,9 +89,9 @@ impl SourceServer {
         Box::pin(self.client.json(&request)).await.map_err(|error| self.error(&error))
     }
 
-    /// Returns a text that changes whenever the file does, or `None` if the server sends nothing of the kind.
+    /// Returns the file's tag, which changes with the file: its `ETag` or `Last-Modified` header, if there is one.
     pub(super) async fn tag(&self, url: &Url) -> Result<Option<String>, SourceError> {
-        // Signed addresses are valid for GET only.
+        // This requests one byte instead of using HEAD, because signed URLs are valid for GET only.
         let request = self.configured(Request::get(url)).header(RANGE, HeaderValue::from_static("bytes=0-0"));
         match Box::pin(self.client.download(&request)).await {
             Ok(response) => Ok(tag_in(&response.headers)),

@@ -92,7 +92,7 @@ impl Repository {
         let path = self.path.as_deref().unwrap_or_default();
         let mut identity =
             vec![server.base.to_string(), self.owner.clone(), self.name.clone(), path.to_owned()];
-        // A repository changes more often than a file or folder in it.
+        // The hash of the file or folder replaces that of the commit if it is known, because it changes less often.
         let mut hash = sha.clone();
         let mut digest = None;
         let mut neighbours = Vec::new();
@@ -109,7 +109,8 @@ impl Repository {
                 None => return Err(SourceError::Missing(format!("hf:{self} does not exist: no such file"))),
             }
             if path.ends_with(".onnx") {
-                // Only the graph knows which files hold its weights, so every file that could is counted.
+                // The names of the weight files are inside the graph, which has not been downloaded. So the fingerprint
+                // covers every file that could hold weights, and the whole commit if there are subfolders.
                 let may_be_data =
                     |entry: &&Entry| !entry.path.ends_with(".md") && !entry.path.ends_with(".onnx");
                 let data = entries.iter().filter(may_be_data);
@@ -208,7 +209,7 @@ fn wanted<'a>(all: &[&'a str], folder: Option<&str>) -> Vec<(&'a str, &'a str)> 
     let is_wanted = |(_, name): &(&str, &str)| {
         let (prefix, file) = name.rsplit_once('/').unwrap_or(("", name));
         let extension = file.rsplit_once('.').map_or("", |(_, extension)| extension);
-        // Variants of the usual graph are smaller, or for other devices.
+        // Other graphs next to `model.onnx` are skipped. They are smaller variants, or made for other devices.
         let usual = format!("{prefix}/{GRAPH}");
         let is_variant =
             file.contains(".onnx") && !file.starts_with(GRAPH) && has(usual.trim_start_matches('/'));

@@ -37,6 +37,7 @@ pub(super) async fn location_of(servers: &Servers, name: &str, version: &str) ->
         let (scheme, rest) = location.split_once(':').unwrap_or_default();
         let rest = rest.trim_matches('/');
         let (first, rest) = rest.split_once('/').unwrap_or((rest, ""));
+        // The forms are `runs:/RUN_ID/PATH`, `models:/LOGGED_MODEL_ID` and `models:/NAME/VERSION`.
         location = match scheme {
             "runs" => location_in_run(&servers.tracking, first, rest).await?,
             "models" if rest.is_empty() => {
@@ -59,7 +60,7 @@ async fn download_uri(registry: &SourceServer, name: &str, version: &str) -> Res
 /// Since MLflow 3, `runs:/ID/NAME` also means the model that the run has logged under that name.
 async fn location_in_run(tracking: &SourceServer, run_id: &str, path: &str) -> Result<String, SourceError> {
     let run = get(tracking, ["runs", "get"], &[("run_id", run_id)]).await?;
-    let (name, below) = path.split_once('/').unwrap_or((path, ""));
+    let (name, relative_path) = path.split_once('/').unwrap_or((path, ""));
     let query = json!({
         "experiment_ids": [text_at(&run, "/run/info/experiment_id")?],
         "filter": format!("name = '{name}' AND source_run_id = '{run_id}'"),
@@ -72,7 +73,7 @@ async fn location_in_run(tracking: &SourceServer, run_id: &str, path: &str) -> R
     };
     let is_match = |model: &&Value| model["info"]["source_run_id"] == run_id && model["info"]["name"] == name;
     let (root, path) = match logged["models"].as_array().and_then(|models| models.iter().find(is_match)) {
-        Some(model) => (text_at(model, "/info/artifact_uri")?, below),
+        Some(model) => (text_at(model, "/info/artifact_uri")?, relative_path),
         None => (text_at(&run, "/run/info/artifact_uri")?, path),
     };
     Ok(format!("{}/{path}", root.trim_end_matches('/')))
@@ -106,7 +107,7 @@ pub(super) async fn copy(
             let store = config.buckets()?.with_options(mlflow_settings::s3_options(config)?);
             return buckets::copy(location, &*store, folder).await;
         }
-        // Both forms lead to the same blobs.
+        // Azure serves the same blobs under `wasbs:` and `abfss:`, and the bucket client supports only the latter.
         "wasbs" => {
             let address = format!("abfss:{}", rest.replacen(".blob.", ".dfs.", 1));
             return buckets::copy(&address, config.buckets()?, folder).await;
@@ -159,14 +160,14 @@ async fn copy_served(server: &SourceServer, root: &str, folder: &Path) -> Result
     };
     let root_name = root.rsplit('/').next().unwrap_or_default();
     let mut folders = vec![String::new()];
-    let mut entries = 0;
-    while let Some(inner) = folders.pop() {
-        let path = format!("{root}/{inner}");
+    let mut entry_count = 0;
+    while let Some(subfolder) = folders.pop() {
+        let path = format!("{root}/{subfolder}");
         let listing = url("", &[("path", path.trim_end_matches('/'))]);
         let Listing { files } = server.json(&listing).await?;
         // The listing of a single file is empty.
         if let Some(name) = inner_path(root_name)
-            && inner.is_empty()
+            && subfolder.is_empty()
             && files.is_empty()
         {
             let file = folder.join(name);
@@ -174,18 +175,18 @@ async fn copy_served(server: &SourceServer, root: &str, folder: &Path) -> Result
             return Ok(file);
         }
         for Entry { path: name, is_dir } in files {
-            entries += 1;
-            let below = format!("{inner}{name}");
-            let to = if entries <= FILES_MAX { inner_path(&below) } else { None };
+            entry_count += 1;
+            let relative_path = format!("{subfolder}{name}");
+            let to = if entry_count <= FILES_MAX { inner_path(&relative_path) } else { None };
             let Some(to) = to else {
                 let reason =
                     format!("its file '{name}' has no usable name, or it has more than {FILES_MAX} files");
                 return Err(SourceError::Refused(format!("the model cannot be fetched: {reason}")));
             };
             if is_dir {
-                folders.push(format!("{below}/"));
+                folders.push(format!("{relative_path}/"));
             } else {
-                let file = url(&format!("{root}/{below}"), &[]);
+                let file = url(&format!("{root}/{relative_path}"), &[]);
                 server.download(&file, &folder.join(to)).await?;
             }
         }

@@ -14,11 +14,11 @@ use crate::http::{
 const TRACKING_URI: &str = "MLFLOW_TRACKING_URI";
 const REGISTRY_URI: &str = "MLFLOW_REGISTRY_URI";
 const WORKSPACE: &str = "MLFLOW_WORKSPACE";
-/// MLflow's client refuses more.
+/// The largest number of retries that MLflow's own client accepts.
 const RETRIES_MAX: u32 = 10;
 
-/// The beginnings of the names of variables that change how MLflow's client downloads or loads a model, but not
-/// which one.
+/// Name prefixes of the variables that are ignored with a warning. They affect how MLflow's client downloads or loads
+/// a model. A variable that could affect which model is loaded is an error instead (`changes_the_model`).
 pub(super) const UNSUPPORTED: &[&str] = &[
     "MLFLOW_ALLOW_MODEL_CODE_EXECUTION",
     "MLFLOW_ALLOW_PICKLE_DESERIALIZATION",
@@ -103,6 +103,7 @@ pub(super) fn servers(config: &SourceConfig) -> Result<Servers, SourceError> {
     let SourceServer { base, credentials, .. } =
         SourceServer::new(client, &address, config.token("MLFLOW_REGISTRY_TOKEN", &address)?);
     let mut registry = SourceServer { base, ..tracking.clone() };
+    // The registry inherits the tracking server's credentials only if it has the same origin and none of its own.
     if credentials.is_some() || address.origin() != tracking.base.origin() {
         registry = SourceServer { credentials, advice: registry_advice, ..registry };
     }

@@ -31,7 +31,7 @@ use web::WebFile;
 
 /// Maximum number of files of a model.
 const FILES_MAX: usize = 10_000;
-/// Longest time for all files of a model. A server that sends nothing is given up much earlier.
+/// Timeout for downloading all files of a model. A stalled download times out much earlier.
 const FETCH_TIMEOUT: Duration = Duration::from_hours(12);
 
 const SOURCE_FORMATS: &str = "a source is mlflow:MODEL@ALIAS, mlflow:MODEL/VERSION, hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…, az://… or https://…";
@@ -52,7 +52,7 @@ pub enum ModelSource {
 /// The model that a source points to at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ResolvedSource {
-    /// The label that the version gets if it is free, such as `mlflow-2`. Different models may have the same one.
+    /// The label that the version gets unless it is taken, such as `mlflow-2`. It does not identify the model.
     pub default_label: String,
     /// A hash of the server, the model's identity there and the tags of its files.
     pub fingerprint: String,
@@ -67,7 +67,7 @@ pub struct ResolvedSource {
     pub(crate) layout: FileLayout,
 }
 
-/// Decides whether a reader can see a model whose upload is only half done.
+/// How the source stores the model's files. This determines whether a partial upload can be visible.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum FileLayout {
     /// A commit or a registered version, whose files appear together.
@@ -138,7 +138,7 @@ impl ModelSource {
     /// Looks up what the source points to now, with a few small requests. The fingerprint of a single file does
     /// not cover its external data yet; [`Poller`] adds that.
     pub async fn resolve(&self, config: &SourceConfig) -> Result<ResolvedSource, SourceError> {
-        // The futures of HTTP calls are large.
+        // The futures of HTTP calls are boxed, because they are large.
         match self {
             Self::Mlflow(model) => Box::pin(model.resolve(&mlflow_settings::servers(config)?)).await,
             Self::HuggingFace(repository) => Box::pin(repository.resolve(&hub_settings::hub(config)?)).await,
@@ -164,13 +164,14 @@ impl ModelSource {
                 Self::Bucket(address) => buckets::copy(address, config.buckets()?, folder).await?,
                 Self::Web(file) => file.fetch(resolved, config, folder).await?,
             };
+            // Files in buckets and on web servers can change during the download, so they are checked again.
             let now =
                 self.with_data_files(self.resolve(config).await?, resolved.data_files(), config).await?;
             if now.fingerprint == resolved.fingerprint { Ok(model) } else { Err(changed(self)) }
         });
-        let late =
+        let timed_out =
             |_| SourceError::Unavailable(format!("{self}: the download took more than {FETCH_TIMEOUT:?}"));
-        tokio::time::timeout(FETCH_TIMEOUT, fetching).await.map_err(late)?
+        tokio::time::timeout(FETCH_TIMEOUT, fetching).await.map_err(timed_out)?
     }
 
     /// Adds the tags of a graph's external data to its fingerprint.
@@ -252,8 +253,8 @@ pub fn has_credentials(address: &str) -> bool {
 /// A password with a slash or a question mark ends the authority early, and looks like an invalid port.
 fn has_password(after_scheme: &str) -> bool {
     let authority = after_scheme.split(['/', '?', '#']).next().unwrap_or_default();
-    let is_no_port = |(_, port): (&str, &str)| !port.ends_with(']') && port.parse::<u16>().is_err();
-    after_scheme.contains('@') && authority.rsplit_once(':').is_some_and(is_no_port)
+    let is_invalid_port = |(_, port): (&str, &str)| !port.ends_with(']') && port.parse::<u16>().is_err();
+    after_scheme.contains('@') && authority.rsplit_once(':').is_some_and(is_invalid_port)
 }
 
 /// Removes the user, the password and the parameters from a text that may be an address, even an invalid one.
@@ -262,10 +263,10 @@ pub fn without_secrets(text: &str) -> String {
     let location = rest.split('?').next().unwrap_or_default();
     let has_login = has_credentials(&format!("{scheme}://{location}"));
     // A password may contain a question mark, too.
-    let has_open_login =
+    let login_has_question_mark =
         rest.split_once('@').is_some_and(|(login, _)| login.contains('?') && has_password(rest));
     let location = match rest.rsplit_once('@') {
-        Some((_, host)) if has_open_login => host.split('?').next().unwrap_or_default(),
+        Some((_, host)) if login_has_question_mark => host.split('?').next().unwrap_or_default(),
         _ if has_login => location.rsplit('@').next().unwrap_or_default(),
         _ => location,
     };

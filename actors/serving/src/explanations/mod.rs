@@ -91,8 +91,8 @@ impl ExplanationRegistry {
         }
     }
 
-    /// Copies what the explanation needs of a request. `None` if the request asks for none. Other callers may
-    /// use the parameter for their own purposes, so only a model that declares factors refuses odd values.
+    /// Copies what the explanation needs of a request. `None` if the request asks for none. An invalid `factors`
+    /// value is an error only if the model declares explanations, since other models may use that name themselves.
     pub(crate) fn begin(
         &self,
         request: &ModelInferRequest,
@@ -125,8 +125,8 @@ impl ExplanationRegistry {
         let factors =
             factors.and_then(|factors| serde_json::to_string(&factors).map_err(|error| error.to_string()));
         match factors {
-            Ok(factors) => note(FACTORS, factors, response),
-            Err(reason) => note(MISSING, reason, response),
+            Ok(factors) => set_parameter(FACTORS, factors, response),
+            Err(reason) => set_parameter(MISSING, reason, response),
         }
     }
 
@@ -164,7 +164,7 @@ impl ExplanationRegistry {
 /// Adds a reason to a peer's response that has neither factors nor a reason.
 pub(crate) fn note_if_missing(response: &mut ModelInferResponse) {
     if ![FACTORS, MISSING].iter().any(|reported| response.parameters.contains_key(*reported)) {
-        note(MISSING, "the node that answered runs an older release".to_owned(), response);
+        set_parameter(MISSING, "the node that answered runs an older release".to_owned(), response);
     }
 }
 
@@ -173,7 +173,7 @@ pub fn seed_of(decision: &Decision) -> u64 {
     decision.node.get().rotate_left(48) ^ u64::from(decision.boot).rotate_left(32) ^ decision.sequence
 }
 
-fn note(name: &str, text: String, response: &mut ModelInferResponse) {
+fn set_parameter(name: &str, text: String, response: &mut ModelInferResponse) {
     response.parameters.insert(name.to_owned(), InferParameter::text(text));
 }
 

@@ -13,13 +13,13 @@ use starling_domain::{LogIndex, Model, ModelName, NodeId, Route, State};
 use super::LEASE_EXPIRED_AFTER;
 use super::lease_book::LeaseReport;
 
-/// If a step is delayed for this long, the log names the node it waits for.
+/// If a step is delayed for this long, the nodes that it waits for are recorded in the Raft log.
 const REPORT_DELAY_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy)]
 pub struct FenceInput<'a> {
     pub state: &'a State,
-    /// The last report of every node to this leader.
+    /// The report that each node sent with its latest lease request to this leader.
     pub words: &'a BTreeMap<NodeId, LeaseReport>,
     /// Members that were removed recently.
     pub departures: &'a Departures,
@@ -31,7 +31,9 @@ pub struct FenceInput<'a> {
 /// Members that were removed so recently that they may still have a lease. They get no new one.
 #[derive(Debug, Default)]
 pub struct Departures {
+    /// The members at the last call of `record`.
     members: BTreeSet<NodeId>,
+    /// For each removed member, the time at which its removal was noticed.
     since: BTreeMap<NodeId, Instant>,
 }
 
@@ -82,7 +84,7 @@ enum NodeStatus {
 pub fn plan(input: &FenceInput<'_>, seen: &mut FirstSeen) -> FenceSteps {
     let mut steps = FenceSteps::default();
     let unsettled = |(_, route): &(&ModelName, &Arc<Route>)| !route.is_settled();
-    let mut due_now = BTreeSet::new();
+    let mut pending_models = BTreeSet::new();
     for (name, route) in input.state.routes.iter().filter(unsettled) {
         let (Some(model), Some(fence)) = (input.state.models.get(name.as_str()), &route.fence) else {
             continue;
@@ -92,19 +94,19 @@ pub fn plan(input: &FenceInput<'_>, seen: &mut FirstSeen) -> FenceSteps {
         let known = seen.get(name).filter(|(known, _)| *known == index).map(|(_, since)| *since);
         let since = known.unwrap_or(input.now);
         seen.insert(name.clone(), (index, since));
-        due_now.insert(name.clone());
+        pending_models.insert(name.clone());
         plan_step(
             input,
             PendingStep { model, fence, index, activates: prepared.is_some(), seen: since },
             &mut steps,
         );
     }
-    seen.retain(|name, _| due_now.contains(name));
+    seen.retain(|name, _| pending_models.contains(name));
     steps
 }
 
 /// Adds the command for a pending step to `steps`, or the time at which to check the step again.
-fn plan_step(input: &FenceInput<'_>, due: PendingStep<'_>, steps: &mut FenceSteps) {
+fn plan_step(input: &FenceInput<'_>, step: PendingStep<'_>, steps: &mut FenceSteps) {
     let mut witnesses = FenceAcks::default();
     let mut waits_for = Vec::new();
     let mut schedule_recheck = |at: Instant| {
@@ -113,7 +115,7 @@ fn plan_step(input: &FenceInput<'_>, due: PendingStep<'_>, steps: &mut FenceStep
     let Departures { members, since: departed } = input.departures;
     let nodes: BTreeSet<NodeId> = members.iter().chain(departed.keys()).copied().collect();
     for node in nodes {
-        match input.node_status(node, &due) {
+        match input.node_status(node, &step) {
             NodeStatus::Acknowledged => witnesses.acknowledged.push(node),
             NodeStatus::CutOff => witnesses.cut_off.push(node),
             NodeStatus::Awaited { reason, lease_ends } => {
@@ -122,43 +124,44 @@ fn plan_step(input: &FenceInput<'_>, due: PendingStep<'_>, steps: &mut FenceStep
             }
         }
     }
-    let model = due.model.name.clone();
+    let model = step.model.name.clone();
     if waits_for.is_empty() {
-        steps.commands.push(if due.activates {
-            FenceCommand::Activate { model, prepared_at: due.index, witnesses }
+        steps.commands.push(if step.activates {
+            FenceCommand::Activate { model, prepared_at: step.index, witnesses }
         } else {
-            FenceCommand::Settle { model, at: due.index, witnesses }
+            FenceCommand::Settle { model, at: step.index, witnesses }
         });
         return;
     }
     waits_for.truncate(AWAITED_MAX);
-    let reported_at = due.seen + REPORT_DELAY_AFTER;
+    let reported_at = step.seen + REPORT_DELAY_AFTER;
     if input.now < reported_at {
         schedule_recheck(reported_at);
-    } else if due.fence.waits_for != waits_for {
+    } else if step.fence.waits_for != waits_for {
         steps.commands.push(FenceCommand::Delay { model, waits_for });
     }
 }
 
 impl FenceInput<'_> {
-    /// Whether a node has acknowledged the step, is partitioned, or must still be waited for.
-    fn node_status(&self, node: NodeId, due: &PendingStep<'_>) -> NodeStatus {
+    /// Whether a node has acknowledged the step, is cut off, or must still be waited for.
+    fn node_status(&self, node: NodeId, step: &PendingStep<'_>) -> NodeStatus {
         let report = self.words.get(&node);
-        let has_applied = report.is_some_and(|report| report.routed_index >= due.index);
+        let has_applied = report.is_some_and(|report| report.routed_index >= step.index);
         let obstacle =
-            if due.activates { report.and_then(|report| report.obstacles.get(&due.model.id)) } else { None };
+            if step.activates { report.and_then(|report| report.obstacles.get(&step.model.id)) } else { None };
         if has_applied && obstacle.is_none() {
             return NodeStatus::Acknowledged;
         }
         // Find the latest time at which the node may have got a lease that this step must outlast.
         let last_lease_at = report.map_or(self.leads_since, |report| report.at.max(self.leads_since));
-        // Only nodes that have applied the entry get a lease that was requested after its commit.
-        let last_lease_at = if due.activates { last_lease_at } else { last_lease_at.min(due.seen) };
+        // A node cannot use a lease requested after the entry's commit until it has applied the entry. So a step that
+        // only records the switch need not outlast such leases.
+        let last_lease_at = if step.activates { last_lease_at } else { last_lease_at.min(step.seen) };
         let last_lease_at =
             self.departures.since.get(&node).map_or(last_lease_at, |departed| last_lease_at.min(*departed));
         let lease_ends = last_lease_at + LEASE_EXPIRED_AFTER;
         let is_cut_off = self.now >= lease_ends;
-        if is_cut_off && knows_fence_rule(node, due.fence) {
+        if is_cut_off && knows_fence_rule(node, step.fence) {
             return NodeStatus::CutOff;
         }
         let reason = match obstacle {
@@ -166,15 +169,15 @@ impl FenceInput<'_> {
                 "it is cut off, and may not know of the fence yet: bring it back, or remove it".to_owned()
             }
             Some(reason) => reason.clone(),
-            None => format!("it has not applied entry {} yet", due.index),
+            None => format!("it has not applied entry {} yet", step.index),
         };
         NodeStatus::Awaited { reason, lease_ends: (!is_cut_off).then_some(lease_ends) }
     }
 }
 
-/// Whether a node follows the fence's rule once it is partitioned. With `Freeze` it continues as before,
-/// which a node does even if it has not learned of the fence. For the other rules it must have learned of the
-/// fence, so it must have been a member when every member had.
+/// Whether a node is sure to follow `fence.when_cut_off`. With `Freeze` it continues as before, which a node does even
+/// if it has not learned of the fence. For the other rules it must know of the fence. That is certain if the route has
+/// settled since the fence was set, and the node had already joined by then.
 fn knows_fence_rule(node: NodeId, fence: &Fence) -> bool {
     // A node's id is derived from the index of the log entry that added it.
     let joined_at = LogIndex::new(node.get().saturating_sub(NODE_ID_OFFSET));

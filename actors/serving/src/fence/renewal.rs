@@ -25,14 +25,14 @@ use crate::routing::routing_table::{RoutedModel, RoutingTable};
 const RENEW_EVERY: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node that has just started or was paused finds its leader within this time. A node that is partitioned
-/// has failed for longer by the time its lease expires.
+/// Renewals must fail for this long before the node counts as partitioned. That gives a node that has just started or
+/// was paused time to find its leader. In a real partition, this time is over before the lease expires.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct LeaseManager {
     /// Reports of the other nodes.
     pub lease_reports: Arc<LeaseReports>,
-    parts: LeaseDeps,
+    deps: LeaseDeps,
     lease: watch::Sender<LeaseState>,
 }
 
@@ -93,10 +93,10 @@ impl LeaseState {
 
 impl LeaseManager {
     /// Starts without a lease.
-    pub fn new(parts: LeaseDeps) -> Self {
+    pub fn new(deps: LeaseDeps) -> Self {
         Self {
             lease_reports: Arc::default(),
-            parts,
+            deps,
             lease: watch::Sender::new(LeaseState::unanswered(Instant::now())),
         }
     }
@@ -108,15 +108,15 @@ impl LeaseManager {
 
     /// Renews the lease forever while there are fences.
     pub async fn run(self: Arc<Self>) {
-        let mut applied = self.parts.routing.watch_applied_index();
-        let mut view = self.parts.board.watch_view();
-        let mut status = self.parts.consensus.watch_status();
+        let mut applied = self.deps.routing.watch_applied_index();
+        let mut view = self.deps.board.watch_view();
+        let mut status = self.deps.consensus.watch_status();
         loop {
             applied.mark_unchanged();
             // The index is read before the table, so that a report about the table also holds for this entry.
-            let routed_index = self.parts.routing.applied_index();
+            let routed_index = self.deps.routing.applied_index();
             let Some(facts) = self.urgent_facts() else {
-                // The last result belongs to an earlier fence.
+                // No route has a fence. Reset the lease state, so that it does not carry over to the next fence.
                 self.lease.send_replace(LeaseState::unanswered(Instant::now()));
                 if applied.changed().await.is_err() {
                     return;
@@ -132,6 +132,7 @@ impl LeaseManager {
             let wait = if renewed.is_ok() { RENEW_EVERY } else { RETRY_AFTER };
             let due = tokio::time::sleep(wait);
             tokio::pin!(due);
+            // Wait until the next renewal is due, or until there is something urgent to report.
             loop {
                 tokio::select! {
                     () = &mut due => break,
@@ -140,8 +141,8 @@ impl LeaseManager {
                     changed = status.changed() => if changed.is_err() { return },
                 }
                 // The table may contain the newest change a moment before the applied index shows it.
-                let reported_too_little = routed_index < facts.newest_change.get();
-                if renewed.is_ok() && (reported_too_little || self.urgent_facts().as_ref() != Some(&facts)) {
+                let reported_stale_index = routed_index < facts.newest_change.get();
+                if renewed.is_ok() && (reported_stale_index || self.urgent_facts().as_ref() != Some(&facts)) {
                     break;
                 }
             }
@@ -150,14 +151,14 @@ impl LeaseManager {
 
     /// Facts for the leader; `None` if no route has a fence.
     fn urgent_facts(&self) -> Option<UrgentFacts> {
-        let table = self.parts.routing.table();
+        let table = self.deps.routing.table();
         let newest_change = table.fenced().iter().filter_map(|model| model.newest_fenced_entry()).max()?;
-        let obstacles = obstacles(&table, &self.parts.board.view());
+        let obstacles = obstacles(&table, &self.deps.board.view());
         Some(UrgentFacts { leader: self.leader(), newest_change, obstacles })
     }
 
     fn leader(&self) -> Option<NodeId> {
-        let status = self.parts.consensus.status();
+        let status = self.deps.consensus.status();
         if status.has_quorum { status.leader } else { None }
     }
 
@@ -170,7 +171,7 @@ impl LeaseManager {
         let leader = facts.leader.ok_or("no leader is known")?;
         let obstacles = facts.obstacles.iter();
         let request = RenewLeaseRequest {
-            node_id: self.parts.consensus.node_id().get(),
+            node_id: self.deps.consensus.node_id().get(),
             routed_index,
             obstacles: obstacles
                 .map(|(id, reason)| Obstacle { model_id: *id, why: reason.clone() })
@@ -178,19 +179,19 @@ impl LeaseManager {
         };
         let call = tokio::time::timeout(REQUEST_TIMEOUT, self.send_request(leader, request)).await;
         let read_index = call.map_err(|_| format!("no answer within {REQUEST_TIMEOUT:?}"))??;
-        let caught_up = self.parts.routing.wait_for(read_index.get(), REQUEST_TIMEOUT).await;
+        let caught_up = self.deps.routing.wait_for(read_index.get(), REQUEST_TIMEOUT).await;
         caught_up
             .map_err(|behind| format!("{} of {read_index} entries are applied", behind.applied_index))?;
         // The current table contains all entries that the leader had committed.
-        self.parts.routing.table().lease.extend(requested_at + LEASE);
+        self.deps.routing.table().lease.extend(requested_at + LEASE);
         Ok(())
     }
 
     async fn send_request(&self, leader: NodeId, request: RenewLeaseRequest) -> Result<LogIndex, String> {
-        if leader == self.parts.consensus.node_id() {
+        if leader == self.deps.consensus.node_id() {
             return self.grant(&request).await;
         }
-        let channel = self.parts.peers.channel(leader).map_err(|error| error.to_string())?;
+        let channel = self.deps.peers.channel(leader).map_err(|error| error.to_string())?;
         let answer = PeerInferenceClient::new(channel).renew_lease(request).await;
         let answer = answer.map_err(|status| status.message().to_owned())?;
         Ok(LogIndex::new(answer.into_inner().read_index))
@@ -201,14 +202,14 @@ impl LeaseManager {
     /// the lease was requested. Returns the index of the entry that the node must have applied to use the
     /// lease.
     pub async fn grant(&self, request: &RenewLeaseRequest) -> Result<LogIndex, String> {
-        let state = self.parts.consensus.applied().state;
+        let state = self.deps.consensus.applied().state;
         if state.members.get(NodeId::new(request.node_id)).is_none() {
             return Err(format!("node {} is not a member", request.node_id));
         }
         // An unhealthy node would hold up the next step for as long as it keeps asking. Without a new lease it is
         // partitioned, and the step goes ahead once its old lease has expired.
         let is_unhealthy =
-            self.parts.peers.health().borrow().problems.contains_key(&NodeId::new(request.node_id));
+            self.deps.peers.health().borrow().problems.contains_key(&NodeId::new(request.node_id));
         let is_behind =
             || self.urgent_facts().is_some_and(|facts| request.routed_index < facts.newest_change.get());
         if is_unhealthy && (is_behind() || !request.obstacles.is_empty()) {
@@ -217,7 +218,7 @@ impl LeaseManager {
         if !self.lease_reports.record(request, Instant::now()) {
             return Err("more nodes ask for leases than a cluster has".to_owned());
         }
-        self.parts.consensus.confirm_leadership(REQUEST_TIMEOUT).await.map_err(|error| error.to_string())
+        self.deps.consensus.confirm_leadership(REQUEST_TIMEOUT).await.map_err(|error| error.to_string())
     }
 }
 

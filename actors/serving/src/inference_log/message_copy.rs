@@ -19,12 +19,13 @@ use starling_tensors::{bytes_elements, element_count, elements};
 
 /// Above this size, copying the contents costs more than a clone, which shares them.
 const ROW_BYTES_MAX: usize = 16 << 10;
-/// Limits of the layouts that each thread remembers.
+/// Limits of the layouts (the names, types and shapes of a message's tensors) that each thread remembers.
 const LAYOUTS_MAX: usize = 32;
 const LAYOUT_BYTES_MAX: usize = 64 << 10;
 /// These parameters are only display hints for clients. The log does not read them.
 const DISPLAY_PARAMETERS: [&str; 2] = [CLASSES_PARAMETER, KEEP_LIST_PARAMETER];
-/// The parameters that joined tensors may have. The last only matters where the response asks for decoding.
+/// Tensor parameters that do not prevent joining rows into one message. `STRINGS_PARAMETER` marks strings from MLflow
+/// clients, which may be base64. It matters only if the response asks for them to be decoded.
 const JOINABLE: [&str; 3] = [MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER];
 
 type Parameters = HashMap<String, InferParameter>;
@@ -71,7 +72,7 @@ impl Default for Tensors {
 #[derive(Debug)]
 struct Row {
     layout: Arc<Layout>,
-    /// The contents of each tensor, as one element of a BYTES tensor. They fit their types and shapes.
+    /// The raw contents of all tensors, each prefixed with its length. Their sizes match the layout.
     contents: Vec<u8>,
     /// The parameters of the tensors that have any, by position.
     parameters: Vec<(usize, Parameters)>,
@@ -101,7 +102,7 @@ impl MessageCopy {
         let raw_bytes = raw.iter().map(Bytes::len).sum();
         let (tensors, other_bytes) = match Row::new(&tensors, raw, raw_bytes) {
             Some(row) => {
-                let bytes = row.parameters.iter().map(|(_, of_tensor)| parameter_bytes(of_tensor)).sum();
+                let bytes = row.parameters.iter().map(|(_, parameters)| parameter_bytes(parameters)).sum();
                 (Tensors::Row(row), bytes)
             }
             None => {
@@ -126,7 +127,7 @@ impl MessageCopy {
         self.bytes
     }
 
-    /// The tensors of a message that [`Self::join`] takes: it has one row, and no parameter changes its values.
+    /// Returns the layout if [`Self::join`] accepts this message: it has one row, and no parameter changes its values.
     pub fn columns(&self) -> Option<&[Column]> {
         let Tensors::Row(row) = &self.tensors else { return None };
         let mut names = row.parameters.iter().flat_map(|(_, parameters)| parameters.keys());
@@ -141,6 +142,7 @@ impl MessageCopy {
         };
         let rows: Vec<&Row> = copies.filter_map(as_row).collect();
         let (mut tensors, raw) = Row::concatenate(&rows);
+        // Translate each row's positions of missing values to positions in the joined tensors.
         let mut missing = vec![Vec::new(); tensors.len()];
         for (row_index, row) in rows.iter().enumerate() {
             for (tensor, parameters) in &row.parameters {

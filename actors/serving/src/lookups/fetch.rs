@@ -24,7 +24,7 @@ const PART_BYTES: usize = 4 << 20;
 /// As text, a number takes at most about this many times the bytes that it has in a tensor.
 const TEXT_BYTES_PER_BYTE: usize = 16;
 
-/// An input that some version takes and the request does not have in all rows.
+/// An input that some version needs, and that the request lacks in at least one row.
 pub(super) struct MissingInput<'a> {
     pub binding: &'a BoundInput,
     /// Index of its field in the stored rows.
@@ -74,7 +74,7 @@ impl Task<'_> {
     }
 
     /// Fetches each distinct id from the store once.
-    pub(super) async fn fetch(&self, fetching: &FetchContext<'_>) -> Result<Vec<StoredRow>, InferError> {
+    pub(super) async fn fetch(&self, context: &FetchContext<'_>) -> Result<Vec<StoredRow>, InferError> {
         let mut indexes: HashMap<&EntityId, usize> = HashMap::new();
         let position_of = |id| {
             let next = indexes.len();
@@ -83,13 +83,14 @@ impl Task<'_> {
         // For each row, the index of its id among the distinct ids. A single id needs no deduplication.
         let distinct_indexes: Vec<usize> =
             if self.ids.len() > 1 { self.ids.iter().map(position_of).collect() } else { Vec::new() };
-        if indexes.len() == distinct_indexes.len() {
-            return self.fetch_distinct(&self.ids, fetching).await;
+        let are_all_distinct = indexes.len() == distinct_indexes.len();
+        if are_all_distinct {
+            return self.fetch_distinct(&self.ids, context).await;
         }
         let mut distinct = vec![EntityId::new(); indexes.len()];
         indexes.into_iter().for_each(|(id, index)| distinct[index].clone_from(id));
-        let distinct_rows = self.fetch_distinct(&distinct, fetching).await?;
-        // The copies take memory like the rows that were fetched.
+        let distinct_rows = self.fetch_distinct(&distinct, context).await?;
+        // The row of a repeated id is cloned, and the clones count toward the request's memory too.
         let sizes = Vec::from_iter(distinct_rows.iter().map(|row| self.sizes(std::slice::from_ref(row))));
         let mut text_bytes = 0;
         let mut min_tensor_bytes = 0;
@@ -102,14 +103,14 @@ impl Task<'_> {
             return Err(too_large(self.lookup));
         }
         let fetched_bytes: usize = sizes.iter().map(|(text_bytes, _)| text_bytes).sum();
-        fetching.permit.lock().grow((text_bytes - fetched_bytes) as u64)?;
+        context.permit.lock().grow((text_bytes - fetched_bytes) as u64)?;
         Ok(distinct_indexes.into_iter().map(|index| distinct_rows[index].clone()).collect())
     }
 
     async fn fetch_distinct(
         &self,
         distinct_ids: &[EntityId],
-        fetching: &FetchContext<'_>,
+        context: &FetchContext<'_>,
     ) -> Result<Vec<StoredRow>, InferError> {
         let Some(store) = &self.store else {
             return Ok(vec![
@@ -127,8 +128,8 @@ impl Task<'_> {
         let mut min_tensor_bytes = 0;
         while rows.len() < distinct_ids.len() {
             let ids = &distinct_ids[rows.len()..distinct_ids.len().min(rows.len() + part_rows)];
-            let deadline = fetching.deadline;
-            let is_of_stream = fetching.is_of_stream;
+            let deadline = context.deadline;
+            let is_of_stream = context.is_of_stream;
             let core = core::current();
             let query = StoreQuery {
                 ids,
@@ -140,7 +141,7 @@ impl Task<'_> {
             };
             let part = store.fetch(query).await;
             let (part_text_bytes, part_tensor_bytes) = self.sizes(&part);
-            fetching.permit.lock().grow(part_text_bytes as u64)?;
+            context.permit.lock().grow(part_text_bytes as u64)?;
             text_bytes += part_text_bytes;
             min_tensor_bytes += part_tensor_bytes;
             if min_tensor_bytes > ADDED_BYTES_MAX {

@@ -35,7 +35,7 @@ use crate::traffic::LookupOutcome;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SkippedShadow {
     pub(crate) version: VersionId,
-    /// A store failed, which is not the shadow's fault. Otherwise the copy counts as its error.
+    /// True if a store failed, which is not the shadow's fault. If false, the skipped request counts as its error.
     pub(crate) is_outage: bool,
 }
 
@@ -46,13 +46,13 @@ pub(crate) struct FilledRequest {
     /// its own. The request then counts as the candidate's error.
     pub(crate) candidate_error: Option<InferError>,
     /// Set if the candidate lacks its input because a store fails. That is not the candidate's fault, so the request
-    /// goes to the stable version, and counts like one that named it.
+    /// goes to the stable version, and is counted as if the caller had asked for that version.
     pub(crate) stand_in: Option<Routed>,
     pub(crate) lacking_shadows: Vec<SkippedShadow>,
     /// False if the caller has sent every input itself.
     pub(crate) has_values: bool,
-    /// Whether each row has got what it would get alone. A missing value in one row can change the type of its whole
-    /// column, or leave the column out.
+    /// Whether each row got the same inputs as it would in a request of its own. A missing value in one row can change
+    /// the type of its whole column, or leave the column out.
     pub(super) is_by_row: bool,
     /// The defaults used for the inputs of all versions.
     pub(super) defaults: UsedDefaults,
@@ -71,8 +71,8 @@ impl FilledRequest {
         LookupRecord { outcome, defaults: self.defaults.names() }
     }
 
-    /// Names the defaults of the chosen version. After a retry on another version, names those of all versions.
-    /// `ranked` has the rows of the request that the response has kept.
+    /// Lists in the response which inputs of the chosen version got defaults. After a retry on another version, it
+    /// lists those of all versions. `ranked` has the rows of the request that remain after ranking.
     pub(crate) fn name_defaults(
         &self,
         response: &mut ModelInferResponse,
@@ -93,7 +93,7 @@ struct FillState<'a> {
     /// Only for the inputs that the chosen version takes.
     own_defaults: UsedDefaults,
     added_bytes: usize,
-    /// While a store fails, the request fails too and gets no defaults.
+    /// Set for a stream that waits out an outage. Its request fails instead of getting defaults, and is retried.
     waits_for_stores: bool,
     candidate_error: Option<InferError>,
     has_outage: bool,
@@ -212,7 +212,7 @@ impl FetchedRows<'_> {
         let filled = added.and_then(|()| {
             let candidate_error = match filling.candidate_error {
                 Some(error) if filling.stable_misses_input => return Err(error),
-                // The caller sees the same status, and the rollout an error of the version.
+                // The caller's status code stays the same, but the rollout counts this as the version's error.
                 Some(InferError::InvalidArgument(reason)) => Some(InferError::RefusedByModel(reason)),
                 other => other,
             };
@@ -233,8 +233,8 @@ impl FetchedRows<'_> {
     }
 }
 
-/// The request fields that a lookup sends to its store. A key of Feast that the model takes as a float may be request
-/// data.
+/// The request fields that a lookup sends to its store. With Feast, a key that the model takes as a float is sent as a
+/// number, because it may be an input of an on-demand view (request data) rather than an id.
 fn sent_fields<'a>(lookup: &'a BoundLookup, schema: &RequestSchema) -> Vec<(&'a String, ValueFormat)> {
     let is_float = |field: &str| schema.input_type(field).is_some_and(|(data_type, _)| data_type.is_float());
     let form = |key: &str| {
@@ -273,7 +273,7 @@ impl<'a> FillState<'a> {
             match ids {
                 Ok(mut ids) => {
                     wanted.retain(|it| it.sent.as_ref().is_none_or(|sent| sent.rows.len() == ids.len()));
-                    // Empty ids are not sent to the store.
+                    // A row whose values the caller has all sent needs no lookup. Clearing its id skips it.
                     for (row, id) in ids.iter_mut().enumerate() {
                         if wanted
                             .iter()
@@ -288,7 +288,8 @@ impl<'a> FillState<'a> {
                 Err(error) => {
                     // Without a key, the missing values of an overridable input stay.
                     wanted.retain(|wanted| wanted.sent.is_none());
-                    wanted.iter().try_for_each(|wanted| self.leave_out(wanted, false, || error.clone()))?
+                    let is_outage = false;
+                    wanted.iter().try_for_each(|wanted| self.leave_out(wanted, is_outage, || error.clone()))?
                 }
             }
         }
@@ -349,7 +350,8 @@ impl<'a> FillState<'a> {
             }
         }
         if has_failed {
-            self.withhold_from_shadows(name, true);
+            let is_outage = true;
+            self.withhold_from_shadows(name, is_outage);
         } else if (default.is_some() || *defaults_to_missing) && wanted.sent.is_none() {
             tally.add_defaults(task, wanted.index, defaulted.len() as u64, defaulted.len() < rows.len());
         }
@@ -378,8 +380,8 @@ impl<'a> FillState<'a> {
         Ok(())
     }
 
-    /// Fails the request if the chosen version takes the input. Other versions do not matter to the caller. Whether
-    /// it is a candidate's error shows only once all inputs of the stable version are known.
+    /// Handles an input that cannot be supplied. Shadows that take it are skipped. If the chosen version takes it, the
+    /// request fails. If the stable version could serve instead, the error is saved for `FetchedRows::add` to decide.
     fn leave_out(
         &mut self,
         wanted: &MissingInput<'_>,

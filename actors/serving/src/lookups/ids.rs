@@ -35,7 +35,7 @@ pub(super) fn from_request(
     let mut ids: Vec<EntityId> = Vec::new();
     for (index, (field, value_format)) in fields.iter().enumerate() {
         let mut values = values(request, field, *value_format)?;
-        // A single value belongs to all rows.
+        // A field with a single value is broadcast to all rows of the other fields.
         if index == 0 {
             ids.resize_with(values.len(), Vec::new);
         } else if let ([only], 2..) = (&ids[..], values.len()) {
@@ -86,7 +86,7 @@ fn values(
         packing_of(input).map(|packing| packing.unpack_values(raw).ok_or_else(invalid)).transpose()?;
     let (data_type, raw, missing) = match &unpacked {
         Some(values) => (values.data_type, &values.raw[..], values.missing.iter().copied().collect()),
-        // A missing key is a zero or an empty string, with its position.
+        // The tensor holds a zero or an empty string for a missing key, and a parameter lists those positions.
         None => (
             data_type,
             &raw[..],
@@ -96,7 +96,7 @@ fn values(
     let elements = Elements::new(data_type, raw);
     let write = |element: &[u8]| match value_format {
         ValueFormat::Id => text(data_type, element),
-        // A large integer may be an id that has lost digits.
+        // Only fractions fall back to JSON. An integer that is too large for its float type may have lost digits.
         ValueFormat::Number => {
             text(data_type, element).or_else(|| json(data_type, element).filter(|json| json.contains('.')))
         }
@@ -125,7 +125,7 @@ fn json(data_type: DataType, element: &[u8]) -> Option<String> {
     }
 }
 
-/// NaN represents a missing id, and becomes an empty one.
+/// Formats an element as an id; `None` unless it is a string or an exact integer. NaN (missing) gives an empty id.
 fn text(data_type: DataType, element: &[u8]) -> Option<String> {
     let exact_below = match data_type {
         DataType::Bytes => return str::from_utf8(element).ok().map(str::to_owned),

@@ -22,14 +22,14 @@ use crate::versions::local_versions::LocalVersions;
 
 /// Load is measured over the same window as rejected requests, so that one can be corrected by the other.
 pub const LOAD_WINDOW: Duration = WINDOWS[0];
-/// A node that loads versions for longer than this without a pause has all its CPU time counted again.
+/// The CPU time for loading versions does not count as load, unless the loading goes on for longer than this.
 const LOADING_IGNORED_MAX: Duration = Duration::from_mins(5);
 /// Only the busiest versions are reported.
 const VERSIONS_MAX: usize = 100;
 /// Versions with a smaller busy share are left out, so that a stray request does not lengthen a minute of reports.
 const BUSY_MIN: f64 = 0.000_1;
 
-/// The node's load between two readings. All shares are averages over `length`.
+/// The node's load between two calls of `Meter::read`. All shares are averages over `length`.
 #[derive(Debug, Default)]
 struct Interval {
     length: Duration,
@@ -43,11 +43,11 @@ struct Interval {
     was_loading: bool,
 }
 
-/// The intervals of the last minute. Pure.
+/// The intervals of the last minute.
 #[derive(Debug, Default)]
 struct Window {
     intervals: VecDeque<Interval>,
-    /// The CPU share of the last interval in which no version was loaded.
+    /// The CPU share of the last interval in which no version was being loaded.
     cpu_before_loading: f64,
     loading_for: Duration,
 }
@@ -135,9 +135,10 @@ impl Meter {
                 // Batch work yields to requests.
                 idle_cores: (1.0 - cpu) * cores,
             };
-            // A run counts when it ends, so a long one makes a single interval more than full.
+            // This share can exceed 1, because all of a run's time counts in the interval in which it ends.
             interval.busy.push((id, used.running / used.instances as f64));
-            interval.short_of_instances.extend(version.note_use(&used, now).then_some(id));
+            let needs_more_instances = version.note_use(&used, now);
+            interval.short_of_instances.extend(needs_more_instances.then_some(id));
         }
         Some(interval)
     }

@@ -13,7 +13,7 @@ use super::TICKS_PER_SECOND;
 /// Descendants that are more generations away are not counted while they live.
 const GENERATIONS_MAX: usize = 16;
 
-/// CPU time between two readings, in seconds.
+/// CPU time between two measurements, in seconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct CpuTime {
     /// This process, and the living children that run at normal priority.
@@ -22,7 +22,7 @@ pub(super) struct CpuTime {
     pub total: f64,
 }
 
-/// Remembers the last reading.
+/// Remembers the last measurement, so that the next one can report the difference.
 #[derive(Debug, Default)]
 pub(super) struct ProcessTree {
     last: Option<Reading>,
@@ -53,13 +53,13 @@ struct Process {
 impl ProcessTree {
     /// Returns the time used since the last call; nothing at the first call.
     pub(super) fn time_since_last_call(&mut self) -> CpuTime {
-        let this = std::process::id();
-        let Some(own) = Process::read(this) else { return CpuTime::default() };
+        let own_pid = std::process::id();
+        let Some(own) = Process::read(own_pid) else { return CpuTime::default() };
         let listed = if has_children() { all_process_ids() } else { HashSet::new() };
         self.unrelated.retain(|id| listed.contains(id));
-        let candidates = listed.into_iter().filter(|id| *id != this && !self.unrelated.contains(id));
+        let candidates = listed.into_iter().filter(|id| *id != own_pid && !self.unrelated.contains(id));
         let candidates = candidates.filter_map(|id| Some((id, Process::read(id)?))).collect();
-        let reading = Reading::new(this, own, &candidates, &mut self.unrelated);
+        let reading = Reading::new(own_pid, own, &candidates, &mut self.unrelated);
         let time = self.last.as_ref().map(|last| reading.since(last));
         self.last = Some(reading);
         time.unwrap_or_default()
@@ -67,9 +67,9 @@ impl ProcessTree {
 }
 
 impl Reading {
-    /// Adds up the descendants of `this` among the `candidates`, and adds the other candidates to `unrelated`.
+    /// Adds up the descendants of `own_pid` among the `candidates`, and adds the other candidates to `unrelated`.
     fn new(
-        this: u32,
+        own_pid: u32,
         own: Process,
         candidates: &HashMap<u32, Process>,
         unrelated: &mut HashSet<u32>,
@@ -78,7 +78,7 @@ impl Reading {
         let with_id = |id: u32| Some((id, candidates.get(&id)?));
         for (id, process) in candidates {
             let lineage = std::iter::successors(with_id(*id), |(_, process)| with_id(process.parent));
-            let child = lineage.take(GENERATIONS_MAX).find(|(_, process)| process.parent == this);
+            let child = lineage.take(GENERATIONS_MAX).find(|(_, process)| process.parent == own_pid);
             let Some((child_id, child)) = child else {
                 unrelated.insert(*id);
                 continue;
@@ -112,7 +112,7 @@ impl Process {
     fn parse(stat: &str) -> Option<Self> {
         // The second field is the name, which may contain spaces and parentheses.
         let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-        // The numbers are those of proc_pid_stat(5).
+        // Fields are numbered as in proc_pid_stat(5), so `fields` starts with number 3.
         let text = |number: usize| fields.get(number - 3);
         let field = |number: usize| text(number)?.parse::<u64>().ok();
         Some(Self {
@@ -125,7 +125,7 @@ impl Process {
     }
 }
 
-/// Spares a node without child processes the listing of `/proc`. Reaps no child.
+/// Checks for child processes without reaping any. A node that has none need not list `/proc`.
 fn has_children() -> bool {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     !matches!(waitid(WaitId::All, options), Err(Errno::CHILD))

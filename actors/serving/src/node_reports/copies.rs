@@ -111,7 +111,7 @@ impl NodeReports {
 
     /// Takes the newest copy of all live members, which must include a majority of the voters.
     async fn take_over(&self, term: u64, voters: &[NodeId]) -> Result<(), Status> {
-        // An older state might still have a member whose counts have ended.
+        // Catch up with the Raft log first. A stale state might list a removed member, whose counts are already closed.
         let applied = self.consensus.linearize(REPORT_TIMEOUT).await;
         applied.map_err(|error| Status::unavailable(error.to_string()))?;
         let this = self.consensus.node_id();
@@ -144,7 +144,8 @@ impl NodeReports {
         while self.traffic.leads_in() == Some(term) {
             let wanted = *newest.borrow_and_update();
             let answer = if node == self.consensus.node_id() {
-                self.save_counts(false).await;
+                let is_last = false;
+                self.save_counts(is_last).await;
                 Ok(wanted)
             } else {
                 let message =
@@ -196,7 +197,7 @@ impl NodeReports {
         let term = message.term;
         let leader = NodeId::new(message.leader);
         let is_position_query = message.position.is_none();
-        // A new leader must not wait for a fetch from the one before.
+        // A position query skips the lock, so that a new leader does not wait for a snapshot from its predecessor.
         let _guard = if is_position_query { None } else { Some(self.copies.receiving.lock().await) };
         let needs_snapshot = self.traffic.change(|holder, _| holder.receive(message, Instant::now()))?;
         if needs_snapshot {
@@ -204,7 +205,8 @@ impl NodeReports {
         }
         let position = *self.traffic.position.borrow();
         if !is_position_query {
-            self.save_counts(false).await;
+            let is_last = false;
+            self.save_counts(is_last).await;
         }
         Ok(position)
     }
@@ -237,7 +239,7 @@ impl NodeReports {
         timeout(REPORT_TIMEOUT, copied).await.is_ok_and(|copied| copied.is_ok())
     }
 
-    /// Writes this node's copy to its file. A failure is shown in the node's report.
+    /// Writes this node's copy to its file. A failure is shown in the node's report. `is_last` is set at shutdown.
     pub(crate) async fn save_counts(self: &Arc<Self>, is_last: bool) {
         let has_just_failed =
             self.copies.unsaved.lock().as_ref().is_some_and(|(at, _)| at.elapsed() < CHECK_EVERY);

@@ -21,10 +21,10 @@ const OWN_REPORT_MAX_AGE: Duration = Duration::from_millis(100);
 const UNREPORTED_AFTER_INTERVALS: u32 = 5;
 const UNREPORTED_AFTER_MIN: Duration = Duration::from_secs(5);
 /// How long reports are cached for read-only queries.
-const READING_TTL: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 impl NodeReports {
-    /// Whether this node, as the leader, has the counts that a node had within this time.
+    /// Whether this node, as the leader, has accepted a report from the node within this time.
     pub fn reported_within(&self, node_id: NodeId, window: Duration) -> bool {
         self.traffic.leads_in().is_some()
             && self.latest.lock().get(&node_id).is_some_and(|known| known.last_seen.elapsed() <= window)
@@ -115,7 +115,7 @@ impl NodeReports {
         let mut cache =
             tokio::time::timeout(timeout, self.cached_reports.lock()).await.map_err(timeout_error)?;
         if let Some((at, reports)) = &*cache
-            && at.elapsed() < READING_TTL
+            && at.elapsed() < CACHE_TTL
         {
             return Ok(Arc::clone(reports));
         }
@@ -124,8 +124,8 @@ impl NodeReports {
         Ok(reports)
     }
 
-    /// Like [`Self::fetch_from_leader`], with these time windows. If nodes of an older release have to be asked first, this
-    /// takes a few seconds. After `timeout` it returns without the missing ones.
+    /// Like [`Self::fetch_from_leader`], with these time windows. Nodes of an older release report a window only on
+    /// request, which takes a few seconds. After `timeout`, the reports are returned even if windows are missing.
     pub async fn fetch_with_windows(
         &self,
         windows: &[Duration],
@@ -155,11 +155,11 @@ impl NodeReports {
         let request = NodeReportsRequest { windows_ms, ..request };
         let deadline = Instant::now() + timeout;
         let mut reason = "there is no leader".to_owned();
-        let mut known = None;
+        let mut incomplete = None;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
-                return known.ok_or_else(|| {
+                return incomplete.ok_or_else(|| {
                     InferError::Unavailable(format!(
                         "the leader did not report the cluster's traffic within {timeout:?}: {reason}"
                     ))
@@ -168,11 +168,11 @@ impl NodeReports {
             if let Some(leader) = self.consensus.status().leader {
                 match self.query(leader, request.clone(), remaining).await {
                     Ok(reports) if self.have_counted(&reports, windows) => return Ok(reports),
-                    Ok(reports) => known = Some(reports),
+                    Ok(reports) => incomplete = Some(reports),
                     Err(error) => reason = error,
                 }
             }
-            let wait = if known.is_some() { MARK_EVERY / 4 } else { RETRY_INTERVAL };
+            let wait = if incomplete.is_some() { MARK_EVERY / 4 } else { RETRY_INTERVAL };
             tokio::time::sleep(wait.min(remaining)).await;
         }
     }

@@ -32,8 +32,8 @@ pub const FORWARD_BYTES_MAX: usize = i32::MAX as usize;
 /// Extra time for a peer, which may queue a request before it runs it.
 const QUEUE_ALLOWANCE: Duration = Duration::from_secs(10);
 
-/// A request begins to watch the readiness stream of its peer after this time. Most are answered sooner, and
-/// then take no lock that the cores share.
+/// After this time, a request starts to watch for the loss of the stream on which its peer announces loaded versions.
+/// Watching takes a lock that all cores share, and most requests avoid it because they are answered sooner.
 const WATCH_PEER_AFTER: Duration = Duration::from_millis(500);
 
 /// A routed request with the data that a peer needs.
@@ -92,19 +92,19 @@ impl Forwarder {
         forwarded: Forwarded<'_>,
         mut candidates: Vec<Replica>,
     ) -> Result<NodeResponse, InferError> {
-        let mut refusal = no_replica(forwarded.version);
+        let mut last_error = no_replica(forwarded.version);
         for _ in 0..ATTEMPTS_MAX {
             let Some(chosen) = less_loaded_of_two(&candidates, rand::random()).cloned() else { break };
             candidates.retain(|holder| holder.node_id != chosen.node_id);
             match self.request(forwarded, &chosen).await {
                 Ok(answer) => return Ok(answer),
                 Err(InferError::Unavailable(reason)) => {
-                    refusal = InferError::Unavailable(format!("node {}: {reason}", chosen.node_id));
+                    last_error = InferError::Unavailable(format!("node {}: {reason}", chosen.node_id));
                 }
                 Err(error) => return Err(error),
             }
         }
-        Err(refusal)
+        Err(last_error)
     }
 
     /// Forwards a request to one peer, and traces and counts the outcome.
@@ -138,7 +138,7 @@ impl Forwarder {
     }
 
     pub(crate) fn timeout(&self, version: &RoutedVersion) -> Duration {
-        // Giving up early would repeat the call of a service on a second peer.
+        // A remote service gets its full time limit. Otherwise a retry on another peer would call it a second time.
         let uses_remote_limit =
             version.schema.has_service && version.version.settings.max_run_time_millis == 0;
         time_limit(
@@ -230,7 +230,7 @@ impl Forwarder {
     }
 }
 
-/// Longest wait for a version with this setting on a node with this default.
+/// Longest wait for a peer: the larger of the version's run time limit and `default`, plus time for queueing.
 fn time_limit(max_run_time_millis: u64, default: Duration) -> Duration {
     default.max(Duration::from_millis(max_run_time_millis)) + QUEUE_ALLOWANCE
 }

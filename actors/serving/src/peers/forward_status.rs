@@ -41,7 +41,7 @@ pub fn to_status(error: &InferError) -> Status {
     Status::with_details_and_metadata(peer_code(error), text, description.into(), metadata)
 }
 
-/// Converts an error for a direct connection, where no transport can answer instead of the peer.
+/// Converts an error for a direct connection. It needs no `ANSWERED_KEY`, because only the peer sends errors there.
 pub fn to_refusal(error: &InferError) -> ForwardRefusal {
     let (overload, retry_after_ms) = match error {
         InferError::Overloaded { reason, retry_after, .. } => (reason.as_str(), millis(*retry_after)),

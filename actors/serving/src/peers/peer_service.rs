@@ -44,9 +44,9 @@ use crate::traceparent::Traceparent;
 use crate::versions::host::LoadedVersion;
 use crate::versions::local_versions::LocalVersions;
 
-/// Time limit for a copy for a shadow if the sender sets no deadline.
+/// Time limit for a request that is mirrored to a shadow version (a copy), if the sender sets no deadline.
 const COPY_TIME_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of announcements that a slow listener may leave unread. After that, sending waits for it.
+/// Maximum number of readiness messages that a slow peer may leave unread. After that, sending waits for it.
 const ANNOUNCEMENTS_QUEUED_MAX: usize = 4;
 
 /// The peer service `PeerInference`. It is passed to `ClusterNode::start` before the `Inference` exists, and
@@ -152,7 +152,7 @@ impl Backend {
         let trace = Trace::OfPeer(&forwarded.traceparent);
         let run =
             RunContext { request_id: &forwarded.request_id, trace, ..RunContext::new(&facts, deadline) };
-        // The error keeps its quoted request data separate, because the sender decides who may read that.
+        // An error may quote request data. It is not redacted here, because the sender decides who may read that.
         let (mut answer, timer) = version.infer_timed(request, &run).await?;
         drop(timer);
         if let Some(span) = span {
@@ -197,7 +197,7 @@ impl Backend {
         Ok(wire::write_response(version.infer_copy(request, &run).await?, None))
     }
 
-    /// The node that runs a request notes it too, so that the version stays loaded if the sender goes away.
+    /// Records that the version is in use. The sender does so too, but the version must stay loaded if the sender dies.
     fn note_usage(&self, version: &LoadedVersion, id: VersionId) {
         let table = self.routing.table();
         let routed = table.model(version.key.model.as_str()).and_then(|model| model.version(id.ordinal));

@@ -1,5 +1,5 @@
 //! Determines whether a version can take traffic, by the state and by what the live nodes hold now. Commands, the
-//! rollout controller and `starling status` all use this module. Pure.
+//! rollout controller and `starling status` all use this module.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ pub enum Availability {
 pub struct TrafficChange {
     /// The versions whose weight rises, or that the route or a rollout newly names.
     pub gaining: Vec<Ordinal>,
-    /// The versions that nothing names any more, so that they give up their memory.
+    /// The versions that neither the route nor a rollout uses any more, so that their memory can be freed.
     pub freed: Vec<Ordinal>,
 }
 
@@ -153,10 +153,10 @@ impl<'a> PlacementView<'a> {
                     fits_in_place = true;
                     continue;
                 }
-                Some(failure) => failure.reason.clone() + self.kept_loaded(model),
+                Some(failure) => failure.reason.clone() + self.eviction_hint(model),
                 None => format!(
                     "the memory for models is too small for it (config key `model_memory`){}",
-                    self.kept_loaded(model)
+                    self.eviction_hint(model)
                 ),
             };
             reasons.entry(reason).or_default().insert(node);
@@ -169,7 +169,7 @@ impl<'a> PlacementView<'a> {
         }
     }
 
-    /// Whether no version with a weight can answer, so that no change can make anything worse.
+    /// Whether every version with a weight is lost. A change of traffic then cannot make things worse.
     pub fn has_nothing_to_protect(&self, model: &Model) -> bool {
         let mut weights =
             self.state.routes.get(model.name.as_str()).into_iter().flat_map(|route| &route.weights);
@@ -188,7 +188,7 @@ impl<'a> PlacementView<'a> {
 
     /// A suffix for an out-of-memory reason that explains why a live version cannot be evicted, if that
     /// applies.
-    fn kept_loaded(&self, model: &Model) -> &'static str {
+    fn eviction_hint(&self, model: &Model) -> &'static str {
         let Some(route) = self.state.routes.get(model.name.as_str()) else { return "" };
         if route.fence.is_some() {
             "; the route's fence keeps the live version loaded, so nothing can replace it"

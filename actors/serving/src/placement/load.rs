@@ -16,7 +16,7 @@ use super::unpack;
 use crate::versions::host::{LoadedVersion, VersionHost};
 use crate::versions::supervisor::LoadRequest;
 
-/// Returns the version once a probe through its queue has worked.
+/// Returns the version once a test inference (a probe) has passed through its request queue.
 pub(super) async fn load(
     artifacts: ArtifactStore,
     host: VersionHost,
@@ -26,7 +26,7 @@ pub(super) async fn load(
     has_tree_engine: bool,
 ) -> Result<Arc<LoadedVersion>, LoadFailure> {
     let version = &order.version;
-    let path = unpacked(artifacts, &order, timeout).await?;
+    let path = fetch_and_unpack(artifacts, &order, timeout).await?;
     let is_remote = tokio::fs::try_exists(path.join(REMOTE_FILE)).await.unwrap_or(false);
     let settings =
         if is_remote { with_node_defaults(version.settings, REMOTE_RUN_TIME_MAX) } else { settings };
@@ -43,7 +43,7 @@ pub(super) async fn load(
         has_tree_engine,
     };
     match tokio::time::timeout(timeout, host.load_as(request)).await {
-        // A remote version must load during an outage of its service too.
+        // A remote version is not probed, because it must load even while its service is down.
         Ok(Ok(loaded)) if loaded.is_remote() => Ok(loaded),
         // A version counts as ready only if an inference through its queue has worked.
         Ok(Ok(loaded)) => match loaded.probe().await {
@@ -65,14 +65,14 @@ pub(super) async fn load(
     }
 }
 
-/// Does all of a load that needs none of the version's memory: fetches its files, and installs its packages.
+/// Runs the steps of a load that need none of the version's memory: fetches its files, and installs its packages.
 pub(super) async fn prepare(
     artifacts: ArtifactStore,
     host: VersionHost,
     order: LoadOrder,
     timeout: Duration,
 ) -> Result<(), LoadFailure> {
-    let path = unpacked(artifacts, &order, timeout).await?;
+    let path = fetch_and_unpack(artifacts, &order, timeout).await?;
     let runtime = host.runtime_for(&order.key, &order.version, order.may_fall_back);
     let prepared = tokio::task::spawn_blocking(move || runtime.prepare_packages(&path));
     match tokio::time::timeout(timeout, prepared).await {
@@ -86,10 +86,11 @@ pub(super) async fn prepare(
 
 /// A failure that may be temporary, so the load is retried.
 fn transient_failure(reason: String) -> LoadFailure {
-    LoadFailure::new(reason, false)
+    let refused = false;
+    LoadFailure::new(reason, refused)
 }
 
-async fn unpacked(
+async fn fetch_and_unpack(
     artifacts: ArtifactStore,
     order: &LoadOrder,
     timeout: Duration,

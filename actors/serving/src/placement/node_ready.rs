@@ -1,6 +1,6 @@
 //! Decides whether this node is ready, which means that it can serve what the other nodes can. If no node has a
 //! version, all nodes stay ready, and only the model is reported as not ready. A starting node also waits for the
-//! versions that are placed on it, so that a rolling restart does not continue to stop their last holder.
+//! versions that are placed on it, so that a rolling restart does not stop the last node that has them loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -47,8 +47,8 @@ pub(crate) struct NodeReady {
     changes: ModelChanges,
     /// Versions that routes name and no known node can serve, by model.
     missing: BTreeMap<ModelName, Vec<Arc<RoutedVersion>>>,
-    /// Missing versions that keep this node from being ready. The others were missing at a time when this node
-    /// knew what all nodes have.
+    /// Missing versions that keep this node from being ready. A version leaves this map when the node stops waiting
+    /// for it, usually because no other node has it either.
     awaited: BTreeMap<VersionId, Arc<RoutedVersion>>,
     /// Versions that have failed to load here since the start. The node does not wait for further attempts.
     failed_here: BTreeSet<VersionId>,
@@ -64,7 +64,7 @@ impl NodeReady {
         let can_stop_waiting = |version: &RoutedVersion| {
             if was_ready { input.has_quorum } else { input.has_been_given_up(version, known_for) }
         };
-        // An older node reports a failure only between two attempts, so it is noted as soon as it appears.
+        // Changed versions are checked at once, because an older release reports a load failure only until its retry.
         for version in self.update(input.table, input.view) {
             if can_stop_waiting(&version) {
                 self.awaited.remove(&version.id);
@@ -106,7 +106,7 @@ impl NodeReady {
         missing_versions(self.missing.keys().filter_map(|name| table.model(name.as_str())), view)
     }
 
-    /// Returns the missing versions of the models that have changed.
+    /// Updates `missing` and `awaited` for the models that have changed, and returns their missing versions.
     fn update(&mut self, table: &RoutingTable, view: &ReadinessView) -> Vec<Arc<RoutedVersion>> {
         let mut changed = Vec::new();
         for name in self.changes.take(table.state(), view) {
@@ -130,8 +130,8 @@ impl NodeReady {
 }
 
 impl ReadinessInput<'_> {
-    /// Whether no node has the version, and it is not being loaded for the first time either, or the node has
-    /// waited long enough for it.
+    /// Whether a starting node may stop waiting for a missing version. It may if the version has failed and no peer has
+    /// it, or if the wait has timed out.
     fn has_been_given_up(&self, version: &RoutedVersion, known_for: Duration) -> bool {
         let all_are_reachable = self.members.iter().all(|member| self.view.node(*member).is_some());
         let has_failed = matches!(version.version.phase, Phase::Failed(_) | Phase::Retired)

@@ -1,4 +1,6 @@
-//! Fits versions into the memory budgets that the nodes have published, by the sizes in the Raft log. Pure.
+//! Fits versions into the memory budgets that the nodes have published, by the sizes in the Raft log.
+//! A version's rank is its priority class for memory. Its footprint is the memory that it takes while loading, and
+//! afterwards (`stays`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,7 +30,7 @@ pub struct Shortage {
     pub needs_a_node: bool,
     label: String,
     loading_bytes: u64,
-    /// The first of those nodes, and the memory that is left on it.
+    /// The first of the version's nodes that is full, and the memory that is left on it.
     node: NodeId,
     left_bytes: u64,
 }
@@ -97,7 +99,7 @@ impl Claim<'_> {
     }
 }
 
-/// Versions in placement order. All nodes must agree, so traffic counts only once all support ranks.
+/// Versions in placement order. All nodes must compute the same order, so ranks are used only once all support them.
 fn in_priority_order(state: &State) -> Vec<Claim<'_>> {
     let mut all = Vec::new();
     let has_ranks = has_ranks(state);
@@ -129,7 +131,8 @@ fn in_priority_order(state: &State) -> Vec<Claim<'_>> {
 struct Capacity {
     budget: u64,
     residents: Residents,
-    /// Below the feature level for ranks, a version must fit even if it is loaded last.
+    /// Whether versions are assumed to load in the order that needs the least memory. It is false until all nodes
+    /// support ranks, and a version must then fit even if it is loaded last.
     has_best_order: bool,
 }
 
@@ -212,7 +215,8 @@ pub(super) fn pack(
 }
 
 /// A number of nodes with which [`pack`] finds capacity for all replicas, whatever their order; 0 if one node is
-/// enough. New nodes are taken to be like the largest, and much smaller ones are not counted on.
+/// enough. New nodes are assumed to have the largest budget. Nodes with less than 90% of it are assumed to hold
+/// nothing.
 pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u32 {
     let Some((&node, &largest)) = budgets.iter().max_by_key(|(_, budget)| **budget) else { return 0 };
     if pack(state, &[(node, largest)].into(), |_, _| vec![node]).shortages.is_empty() {
@@ -230,7 +234,8 @@ pub(super) fn nodes_enough(state: &State, budgets: &BTreeMap<NodeId, u64>) -> u3
         if replicas == 0 {
             capacity = capacity.saturating_sub(claim.footprint.stays * stays_factor);
         } else if let Some(spare) = capacity.checked_sub(claim.footprint.while_loading()) {
-            // A node is too full for this version only if it holds more than `spare`.
+            // A node is too full for this version only if it holds more than `spare`, which bounds the number of
+            // full nodes. The version needs `replicas` nodes in addition to those.
             let full = (placed_bytes / spare.saturating_add(1)).min(placed_replicas);
             enough = enough.max(if full > 0 { full + replicas } else { 0 });
             placed_bytes =

@@ -68,8 +68,8 @@ const TURN_WAIT_MAX: Duration = Duration::from_secs(30);
 const HEALTH_WAIT_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(60);
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Number of refusals after which a load failure counts as permanent. The runtime may also refuse a model
-/// because memory is short.
+/// How often the runtime must refuse to load a version before the failure counts as permanent. A single refusal may
+/// come from a passing lack of memory.
 const REFUSALS_UNTIL_PERMANENT: u32 = 3;
 /// Time between two checks of a version that does not work, or that requests are waiting for.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -229,7 +229,7 @@ impl PlacementFollower {
             }
             work.changed.extend(changes.take(&state, &current_view));
             work.changed.extend(work.timers.take_due(now));
-            // The plan learns of these from this node's report, in the next round.
+            // Versions that have come into use go into this node's report, where the next round's plan sees them.
             for (model, id) in self.usage.take_added() {
                 work.models.entry(model.clone()).or_default().in_use.insert(id);
                 work.changed.insert(model);
@@ -249,7 +249,7 @@ impl PlacementFollower {
             if has_grown {
                 self.return_to_budget(&mut work, &input);
             }
-            // The files of a running load are freed when it ends.
+            // Memory use is recorded only between loads, because a load briefly holds its files in memory too.
             if work.loads_running == 0 {
                 self.pressure.note_use(work.memory.total(), self.model_memory.bytes, now);
             }
@@ -342,8 +342,8 @@ impl PlacementFollower {
         self.apply_plan(work, input, &mut model, plan(input, name, &local), now);
         for (id, entry) in &model.entries {
             entry.add_to(&mut work.report, *id);
-            // For a model without an idle time, only `displaced` shows requests that an evicted version can be
-            // reloaded.
+            // If the model has no idle time, requests know that an evicted version can be reloaded on demand only
+            // because the report lists it as `displaced`.
             if entry.has_yielded_memory && idle.is_zero() && !matches!(entry.phase, Phase::Failed { .. }) {
                 work.report.displaced.insert(*id);
             }
@@ -387,8 +387,7 @@ impl PlacementFollower {
         }
     }
 
-    /// A version that cannot be kept running does not answer any more. It is loaded again, with a growing
-    /// delay.
+    /// Takes a loaded version out of service if it has broken down, and schedules a reload with a growing delay.
     fn notice_broken(&self, work: &mut Work, id: VersionId, entry: &mut Entry, now: Instant) {
         let Phase::Loaded { version, .. } = &entry.phase else { return };
         let Some(reason) = version.failure() else { return };
@@ -441,7 +440,7 @@ impl PlacementFollower {
             work.queue.remove(&ticket);
             let Some(entry) = work.entry(&order.key.model, order.id) else { continue };
             entry.has_yielded_memory |= admission == Admission::LeaveOut;
-            // A rollback must not be the first to find out that its target cannot be installed.
+            // A rollback target is prepared even if it stays unloaded, so that installation errors show up early.
             let is_target = || demand(input, &order.key.model, order.id).is_rollback_target;
             if admission == Admission::LeaveOut && (entry.is_prepared || !is_target()) {
                 entry.phase = Phase::Displaced;
@@ -462,8 +461,8 @@ impl PlacementFollower {
                 Admission::Start | Admission::Wait => None,
             };
             if let Some(done) = unloaded {
-                // A version that is only short of memory may replace the live one, so all other failures must be
-                // ruled out first.
+                // The version will not be loaded now. But if it lacks only memory, the live version may later be
+                // unloaded for it. So its files and packages are prepared, to rule out other failures first.
                 work.spawn(model, id, async move {
                     let is_pushed = order.turn.rank == Rank::Pushed;
                     let prepared =

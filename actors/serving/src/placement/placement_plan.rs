@@ -195,6 +195,7 @@ fn plan_wanted(
         };
         let id = VersionId { model_id: model.id, ordinal };
         let phase = local.versions.get(&id);
+        // Replicas must answer alike, so one with fallback packages is withdrawn once a peer has the declared ones.
         let has_fallen_back = input.view.node(input.this_node).is_some_and(|own| own.has_fallen_back(id));
         if has_fallen_back && peer_serves_as_declared(input, id) {
             plan.withdraw.insert(id);
@@ -220,7 +221,7 @@ fn plan_wanted(
         let skips_turn = phase == Some(&LocalPhase::Queued) || urgency == Urgency::Requested;
         if skips_turn || is_our_turn(input, local, &placed, id) {
             let key = VersionKey { model: model.name.clone(), ordinal };
-            // An unresponsive peer may hold the version.
+            // Fallback packages are ruled out if a peer runs the declared ones, as an unresponsive peer might.
             let may_fall_back = input.nodes.silent.is_empty() && !peer_serves_as_declared(input, id);
             plan.load.push(LoadOrder { id, key, version: Arc::clone(version), urgency, turn, may_fall_back });
         } else {
@@ -281,7 +282,7 @@ fn is_our_turn(input: &PlacementInput<'_>, local: &LocalState, placed: &[NodeId]
     placed.iter().take(first_rank_of_wave(rank)).all(is_done)
 }
 
-/// The waves are the ranks 0, 1–2, 3–6, 7–14, …
+/// Here a rank is a node's position among the version's nodes. The waves are the ranks 0, 1–2, 3–6, 7–14, …
 fn first_rank_of_wave(rank: usize) -> usize {
     let wave = (rank + 1).ilog2();
     (1 << wave) - 1

@@ -19,10 +19,10 @@ use super::super::{bandit_analysis, experiment_analysis};
 use super::{ArmsAnalysis, ManualAction, PlanInput, StepDecision, evidence_of, open_gates};
 
 /// Evaluates the arms. Returns [`ArmsAnalysis::None`] if their rewards cannot be evaluated.
-pub(super) fn analyze(input: &PlanInput<'_>, kept: &experiment_analysis::RunningPValues) -> ArmsAnalysis {
+pub(super) fn analyze(input: &PlanInput<'_>, previous: &experiment_analysis::RunningPValues) -> ArmsAnalysis {
     let analysis = match &input.rollout.spec.strategy {
         Strategy::AbTest(experiment) => {
-            experiment_analysis::analyze(input.rollout, experiment, input.measures, kept)
+            experiment_analysis::analyze(input.rollout, experiment, input.measures, previous)
                 .map(ArmsAnalysis::Experiment)
                 .map_err(|error| error.to_string())
         }
@@ -62,6 +62,7 @@ pub(super) fn decide_experiment(
         return StepDecision::with_command(RolloutCommand::Hold { step }, what);
     }
 
+    // If an arm or the control has won, conclude the test, or recommend the winner to a user.
     let mut waits_for = Vec::new();
     let mut recommended = None;
     let mut needs_person = None;
@@ -107,10 +108,11 @@ pub(super) fn decide_experiment(
         return time_is_up(input, experiment, recommended, evidence());
     }
 
+    // The test continues. List what it still waits for.
     waits_for
         .extend(analysis.open_guardrails().map(|guarded| guarded.summary(&input.label(guarded.version))));
     waits_for.extend(only_successes(input, experiment));
-    waits_for.extend(guardrails_of_events(input, experiment));
+    waits_for.extend(unevaluable_guardrails(input, experiment));
     waits_for.extend(too_few_rewards(input, experiment));
     if analysis.has_constant_rewards() {
         waits_for.push(
@@ -175,7 +177,7 @@ fn time_is_up(
     StepDecision::with_command(RolloutCommand::Conclude { step, winner: None }, what)
 }
 
-/// Every arm looks perfect if an application reports only clicks.
+/// Returns advice if all rewards are successes. That happens if an application reports clicks but not their absence.
 fn only_successes(input: &PlanInput<'_>, experiment: &Experiment) -> Option<String> {
     let count = input.measures.only_successes(input.rollout.arms_taking_part().map(|arm| arm.version))?;
     let takes_failures =
@@ -186,14 +188,14 @@ fn only_successes(input: &PlanInput<'_>, experiment: &Experiment) -> Option<Stri
 }
 
 /// Describes the guardrails that cannot be evaluated because clients report only the value 1.
-fn guardrails_of_events(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String> {
-    let blind = (PRIMARY + 1..).zip(&experiment.guardrails).filter(|(metric, guardrail)| {
+fn unevaluable_guardrails(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String> {
+    let unevaluable = (PRIMARY + 1..).zip(&experiment.guardrails).filter(|(metric, guardrail)| {
         input.rollout.arms_taking_part().any(|arm| {
             sees_only_events(guardrail, *metric, input.measures, input.rollout.stable(), arm.version)
         })
     });
     let advice = "all its values are 1; if only events are reported, give it and the test's metric `missing`";
-    blind.map(|(_, guardrail)| format!("another value of guardrail {}: {advice}", guardrail.metric)).collect()
+    unevaluable.map(|(_, guardrail)| format!("another value of guardrail {}: {advice}", guardrail.metric)).collect()
 }
 
 fn too_few_rewards(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String> {
@@ -315,7 +317,7 @@ pub(super) fn decide_bandit(
         let command = RolloutCommand::Publish { step, weights: analysis.weights.clone() };
         return StepDecision::with_command(command, format!("new weights {reason}"));
     }
-    if let Some(weights) = weights_without_learning(input, analysis)
+    if let Some(weights) = initial_weights_to_restore(input, analysis)
         && may_publish
     {
         let reason = "all rewards were taken back".to_owned();
@@ -342,16 +344,16 @@ pub(super) fn decide_bandit(
     }
 }
 
-/// Before an arm gets all traffic, it must have served at least one request, whatever its rewards are. They
+/// Before an arm gets all traffic, it must have served at least one request, even if it has rewards. The rewards
 /// may belong to requests that the stable version served as its fallback.
 fn require_first_response(input: &PlanInput<'_>, winner: Ordinal) -> Option<String> {
     let has_answered = input.measures.served_count(winner) > 0;
     (!has_answered).then(|| format!("the first answer of {}", input.label(winner)))
 }
 
-/// Returns the weights of the plan if all rewards behind the present weights were retracted. Arms in
-/// quarantine have left their weights to the others, which keep them; then the result is `None`.
-fn weights_without_learning(
+/// Returns the weights of the plan if all rewards behind the present weights were retracted. Returns `None`
+/// if an arm is in quarantine, because the weights of the plan would give it traffic again.
+fn initial_weights_to_restore(
     input: &PlanInput<'_>,
     analysis: &bandit_analysis::BanditAnalysis,
 ) -> Option<Weights> {

@@ -48,13 +48,15 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
     let timeout = if is_final { 0 } else { rollout.spec.inconclusive_after.as_micros() };
     let blocked =
         gates.iter().filter_map(|gate| Some((gate.obstacle_since()?, gate))).min_by_key(|(since, _)| *since);
-    // A rollout may have waited for its labels for weeks, so an obstacle gets the full time from its own start.
+    // A quality gate waits for labels without a timeout. If anything else (an obstacle) blocks it, the timeout starts
+    // no earlier than the obstacle appeared, because the wait for labels may already have taken weeks.
     let open_since = blocked.map_or(over_at, |(since, _)| since.max(over_at));
     let keeps_waiting = blocked.is_none() && gates.iter().any(|gate| gate.awaits_labels())
         || input.until(open_since.plus_micros(timeout)).is_some();
-    // A stage that waits for approval is never held for inconclusive gates, so a user is needed then too.
-    let is_ready = open.is_empty() || !keeps_waiting;
-    let needs_person = (approval.is_some() && is_ready && input.fence_conditions.is_empty())
+    // Approval is requested once the gates have passed or timed out. A stage that awaits approval is never held for
+    // inconclusive gates, so the user would otherwise not learn of the timeout.
+    let is_done_waiting_for_gates = open.is_empty() || !keeps_waiting;
+    let needs_person = (approval.is_some() && is_done_waiting_for_gates && input.fence_conditions.is_empty())
         .then(|| approval_needed(input, &what, !open.is_empty()))
         .or_else(|| blocked.map(|(_, gate)| ManualAction::Obstacle(gate.summary(input.model))));
     let waiting =
@@ -97,7 +99,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         OnInconclusive::Promote => {
             let enough = too_few.is_none()
                 && gates.iter().all(|gate| gate.is_cleared() || gate.is_inconclusive_with_samples());
-            // No version is promoted for lack of data, whatever the plan says.
+            // A version is never promoted without enough data, whatever the plan says.
             if !enough {
                 return waiting;
             }
@@ -134,8 +136,8 @@ fn advance_or_finish(
     StepDecision::with_command(command, what)
 }
 
-/// Describes how many requests the stage still needs. Unless a user has approved the end of the stage, it
-/// needs at least one, even without any gate.
+/// Describes how many requests the stage still needs. Even without any gate, it needs at least one, unless a user
+/// has approved the end of the stage and the candidate has declined no request.
 fn too_few_requests(input: &PlanInput<'_>, stage: &Stage) -> Option<String> {
     let candidate = *input.rollout.spec.candidate()?;
     let (have, what) = match stage.kind {

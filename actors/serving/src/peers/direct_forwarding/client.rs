@@ -23,11 +23,10 @@ use super::{CloseReason, HANDSHAKE_TIMEOUT, REQUEST_BYTES_MAX, REQUESTS_MAX};
 use crate::peers::forward::{FORWARD_BYTES_MAX, Forwarded, envelope};
 use crate::peers::forward_status::from_refusal;
 
-/// Setting a timer costs nothing if another one is due earlier; otherwise the runtime has to wake itself. So
-/// one timer is always due within this time, and the timers of requests are free unless their deadlines are
-/// shorter.
+/// The period of a timer that does nothing. Tokio has to wake its driver whenever a new timer is the earliest one.
+/// Because this timer is always pending, requests with a longer timeout avoid that cost.
 const TIMER_ALWAYS_DUE_WITHIN: Duration = Duration::from_millis(250);
-/// Key of field 1 of a `ForwardRequest`, which is a message.
+/// The protobuf key of `ForwardRequest::request`: field number 1, and wire type 2 (length-delimited).
 const REQUEST_KEY: u8 = 1 << 3 | 2;
 
 /// An open connection. Belongs to one core.
@@ -106,7 +105,7 @@ impl DirectClient {
         state.is_leaving || state.close_reason.is_some()
     }
 
-    /// Sends a request. `None` if it does not suit this connection or too many are in flight.
+    /// Sends a request. `None` if it is too large, or if the connection is closed, congested or has too many in flight.
     pub(super) fn request(
         self: &Arc<Self>,
         forwarded: Forwarded<'_>,

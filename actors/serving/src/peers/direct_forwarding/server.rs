@@ -73,7 +73,7 @@ where
         tokio::select! {
             biased;
             flushed = writer.flush() => flushed?,
-            Some(ended) = running.tasks.join_next() => running.record(ended),
+            Some(ended) = running.tasks.join_next() => running.remove_finished(ended),
             frame = incoming.next(), if has_capacity => {
                 let DirectFrame { kind, id, body } = frame?;
                 match kind {
@@ -98,7 +98,7 @@ where
     }
 }
 
-/// Admits the same callers as the peer port.
+/// Reads the caller's hello, and checks its cluster and node ids in the same way as for gRPC calls between peers.
 async fn accept_handshake(
     incoming: &mut FrameReader,
     writer: &mut FrameWriter,
@@ -154,7 +154,7 @@ impl Running {
         }
     }
 
-    fn record(&mut self, ended: Result<u64, JoinError>) {
+    fn remove_finished(&mut self, ended: Result<u64, JoinError>) {
         match ended {
             Ok(id) => drop(self.handles.remove(&id)),
             // The task was cancelled or panicked. The error does not contain the id of the request.

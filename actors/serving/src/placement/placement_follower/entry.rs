@@ -66,7 +66,7 @@ pub(super) struct Entry {
     pub(super) has_yielded_memory: bool,
     /// The end of its last unload, if that was an eviction.
     pub(super) displaced_at: Option<Instant>,
-    /// The last failure since it was loaded or prepared. A lack of memory ends with the next attempt.
+    /// The last failure since it was loaded or prepared. A failure for lack of memory is cleared by the next attempt.
     failure: Option<LoadFailure>,
     /// Whether this node is known to have its files and packages.
     pub(super) is_prepared: bool,
@@ -76,7 +76,7 @@ pub(super) struct Entry {
     forced_retry_at: Option<Instant>,
 }
 
-/// The facts about a version that may make a load due before its time.
+/// The facts about a version that may trigger a load before the next scheduled retry.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Demand {
     /// Whether the version may evict others.
@@ -128,7 +128,7 @@ impl Entry {
     /// Called before a version that is not queued yet enters the queue.
     pub(super) fn try_again(&mut self, demand: Demand, now: Instant) {
         if self.may_fit_now(demand) {
-            // Requests wait for the load, which evicts the version that had the traffic.
+            // Treating it as evicted makes requests wait for the load, which evicts the version that had the traffic.
             self.has_yielded_memory = true;
         } else if matches!(self.phase, Phase::Failed { retry_at } if now < retry_at) {
             self.forced_retry_at = Some(now);
@@ -166,7 +166,7 @@ impl Entry {
             Phase::Unloading => LocalPhase::Unloading,
             Phase::Failed { retry_at } => {
                 let demand = demand();
-                // Requests always wait for a version with a weight, which would never get a backoff.
+                // A version with a weight is excluded: it is always awaited, so it would always skip its backoff.
                 let skips_backoff = demand.is_awaited
                     && !demand.has_weight
                     && self.forced_retry_at.is_none_or(|at| at + FORCED_RETRY_INTERVAL <= now);
@@ -212,7 +212,8 @@ impl Entry {
                         .extend((!version.warnings().is_empty()).then(|| (id, version.warnings().to_vec())));
                 }
                 Some(reason) => {
-                    report.failed.insert(id, LoadFailure::new(reason, false));
+                    let refused = false;
+                    report.failed.insert(id, LoadFailure::new(reason, refused));
                 }
             },
             Phase::Queued(_) | Phase::Loading => {

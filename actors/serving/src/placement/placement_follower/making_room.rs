@@ -16,12 +16,12 @@ pub(super) enum Admission {
     Start,
     /// Other versions are being evicted, or can be later.
     Wait,
-    /// Nothing waits for the version, so it evicts no other version.
+    /// The version stays unloaded. It does not fit, and may not evict others because nothing waits for it.
     LeaveOut,
     Refuse(LoadFailure),
 }
 
-/// `None` if the version was deleted.
+/// Returns a version with its rank, which is its priority class for memory; `None` if the version was deleted.
 fn ranked<'a>(input: &PlacementInput<'a>, name: &ModelName, id: VersionId) -> Option<(Rank, &'a Version)> {
     let model = input.state.models.get(name.as_str()).filter(|model| model.id == id.model_id)?;
     let version = model.versions.get(&id.ordinal)?;
@@ -156,7 +156,7 @@ impl PlacementFollower {
             "loading it takes about {needed} MiB, and versions that cannot be unloaded take {fixed} of the {all} MiB for models on node {} (config key `model_memory`); give models an idle time or fewer replicas, or add memory",
             self.this_node
         );
-        // A version that moves to another node frees its memory when that node has loaded it.
+        // The failure is only temporary if some version is moving to another node, because that will free memory here.
         let refused = !work.entries().any(|it| is_leaving(input, it));
         Some(LoadFailure { lacks_memory: true, ..LoadFailure::new(reason, refused) })
     }
@@ -244,8 +244,8 @@ impl PlacementFollower {
     ) {
         let Some((name, mut model)) = work.models.remove_entry(name) else { return };
         if let Some(entry) = model.entries.get_mut(&id) {
-            // A request records its use before it looks for the version, but only if the model has an idle
-            // time.
+            // `last_used` is reliable only if the model has an idle time. Only then does every request record its use
+            // before it looks up the version.
             let has_idle_time =
                 input.state.models.get(name.as_str()).is_some_and(|model| model.idle_millis > 0);
             let last_request = if has_idle_time { self.usage.last_used(id) } else { None };
