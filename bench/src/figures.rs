@@ -1,5 +1,5 @@
 //! Results of the comparison: the values of each contestant in each round, the required ratios, and whether
-//! they were reached. Pure.
+//! they were reached. A contestant is a server or runtime that is measured. This module does no I/O.
 
 use serde::{Deserialize, Serialize};
 
@@ -181,7 +181,8 @@ pub fn ratios(ours: &[f64], theirs: &[f64]) -> Vec<f64> {
     ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect()
 }
 
-/// Upper bound of the rate if only transport and model had a cost, for each round: 1/bound = 1/echo + 1/raw.
+/// For each round, the rate that a server would reach if only the transport and the model took time. `echo` has the
+/// rates of a server without a model, and `raw` those of the model without a server.
 pub fn bounds(echo: &[f64], raw: &[f64]) -> Vec<f64> {
     echo.iter().zip(raw).map(|(echo, raw)| 1.0 / (1.0 / echo + 1.0 / raw)).collect()
 }

@@ -41,7 +41,7 @@ pub struct BenchProgress {
     /// Failed requests, without those of the warm-up.
     pub failed: u64,
     pub in_flight: usize,
-    /// Median latency in the last complete slice; `None` if there are no responses yet.
+    /// Median latency in the last complete slice (interval) of the timeline; `None` if there are no responses yet.
     pub p50_us: Option<f64>,
     /// 99th percentile of the latency in the last complete slice.
     pub p99_us: Option<f64>,
@@ -57,8 +57,8 @@ pub fn start(server: &str, payload: &Arc<Payload>, load: &LoadSpec) -> Result<Ru
     let in_flight = Arc::new(AtomicUsize::new(0));
     let mut recorders = Vec::new();
     let mut handles = Vec::new();
-    let mut starts = Vec::new();
-    let (connected, all_connected) = mpsc::channel();
+    let mut start_senders = Vec::new();
+    let (connected, connect_results) = mpsc::channel();
     for thread in 0..threads {
         let recorder = Arc::new(Mutex::new(Recorder::new(load.slice)));
         recorders.push(recorder.clone());
@@ -72,7 +72,7 @@ pub fn start(server: &str, payload: &Arc<Payload>, load: &LoadSpec) -> Result<Ru
             threads,
         };
         let (start, started) = oneshot::channel();
-        starts.push(start);
+        start_senders.push(start);
         let connected = connected.clone();
         let body = move || thread_main(task, connected, started);
         handles.push(std::thread::Builder::new().name(format!("load-{thread}")).spawn(body)?);
@@ -80,13 +80,13 @@ pub fn start(server: &str, payload: &Arc<Payload>, load: &LoadSpec) -> Result<Ru
     drop(connected);
     let mut outcome = Ok(());
     // The loop ends when each thread has sent its result or has dropped its sender.
-    for result in all_connected {
+    for result in connect_results {
         outcome = outcome.and(result);
     }
     // If there was an error, the threads end because they get no signal to start.
     outcome?;
     let clock = Arc::new(RunClock::new(Instant::now() + HEAD_START, load.warm_up, load.ending));
-    for start in starts {
+    for start in start_senders {
         // If a thread has ended, its error is returned when it is joined.
         let _ = start.send(clock.clone());
     }

@@ -1,4 +1,4 @@
-//! Result of a measurement: rates, percentiles, errors and a timeline.
+//! Result of a measurement: rates, percentiles, errors and a timeline, which is divided into slices of equal length.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

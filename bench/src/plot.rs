@@ -1,4 +1,4 @@
-//! Draws measurements as an SVG: latency by throughput, and the timeline. Pure. The few axes and lines are
+//! Draws measurements as an SVG: latency by throughput, and the timeline. The few axes and lines are
 //! written without a library.
 
 use std::fmt::Write;
@@ -20,7 +20,7 @@ const LEFT: f64 = 70.0;
 const RIGHT: f64 = 150.0;
 const TOP: f64 = 40.0;
 const BOTTOM: f64 = 45.0;
-/// Largest number of colours that fit into the legend.
+/// Colours of the curves. There are as many as the legend has space for.
 const COLOURS: [&str; 16] = [
     "#1f6feb", "#d9480f", "#2b8a3e", "#9c36b5", "#c92a2a", "#0b7285", "#e6a700", "#5f3dc4", "#a61e4d",
     "#66a80f", "#495057", "#15aabf", "#f783ac", "#7d4f1f", "#91a7ff", "#087f5b",
@@ -111,8 +111,9 @@ fn latency_against_rate<'a>(measurements: &[Labelled<'_>]) -> Panel<'a> {
 fn rate_over_time<'a>(measurements: &[Labelled<'_>]) -> Panel<'a> {
     let series = measurements.iter().enumerate().flat_map(|(index, measurement)| {
         let timeline = &measurement.outcome.timeline;
+        // The second slice starts one slice length after the beginning.
         let length = timeline.get(1).map_or(measurement.outcome.seconds, |second| second.at_seconds);
-        // An incomplete last slice would look like a drop, so it is left out.
+        // An incomplete last slice would look like a drop, so it is left out. A shortfall of 1 % is tolerated.
         let complete: Vec<&TimelineSlice> = timeline
             .iter()
             .filter(|slice| slice.at_seconds + length <= measurement.outcome.seconds + length * 0.01)
@@ -179,7 +180,8 @@ impl Axis {
             lowest = lowest.min(value);
             highest = highest.max(value);
         }
-        if lowest > highest {
+        let has_no_values = lowest > highest;
+        if has_no_values {
             lowest = 1.0;
             highest = 10.0;
         }
@@ -226,6 +228,7 @@ fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
         top + 12.0,
         panel.title
     );
+    // Grid lines and the labels of both axes.
     for tick in &y_axis.ticks {
         let y = y_pixel(*tick);
         let _ = writeln!(
@@ -280,6 +283,7 @@ fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
                 escaped(label)
             );
         }
+        // The curve's entry in the legend.
         let y = upper + 14.0 * (index as f64 + 1.0);
         let _ = writeln!(
             svg,
@@ -295,8 +299,8 @@ fn draw(svg: &mut String, panel: &Panel<'_>, top: f64) {
 
 fn format_tick(value: f64) -> String {
     // Adding up steps leads to rounding errors, which are removed here.
-    const DIGITS_OF_TICKS: f64 = 1e6;
-    let rounded = |value: f64| (value * DIGITS_OF_TICKS).round() / DIGITS_OF_TICKS;
+    const ROUNDING_FACTOR: f64 = 1e6;
+    let rounded = |value: f64| (value * ROUNDING_FACTOR).round() / ROUNDING_FACTOR;
     if value >= 1_000.0 { format!("{}k", rounded(value / 1_000.0)) } else { format!("{}", rounded(value)) }
 }
 

@@ -10,6 +10,7 @@ use crate::connection::{CallError, ErrorCode};
 
 /// Larger latencies are recorded as this value.
 const LATENCY_NANOS_MAX: u64 = 600_000_000_000;
+/// Significant decimal digits of the histogram for the entire measurement.
 const DIGITS: u8 = 3;
 /// Each slice has a histogram. An accuracy of 1 % is sufficient for it, and makes it ten times smaller.
 const DIGITS_OF_SLICE: u8 = 2;
@@ -38,7 +39,8 @@ pub(crate) struct TimeSlice {
     pub(crate) latencies: Histogram<u64>,
 }
 
-/// Counts and histograms. Requests that were scheduled for the warm-up are counted only in `answered_since_start`.
+/// Counts and histograms. The "requests of the measurement" are those that were scheduled to be sent between the end
+/// of the warm-up and the end of the run.
 #[derive(Debug, Clone)]
 pub(crate) struct Recorder {
     slice: Duration,
@@ -84,6 +86,7 @@ impl Recorder {
     /// Records the outcome of a request that was scheduled to be sent at `intended`.
     pub(crate) fn record(&mut self, clock: &RunClock, intended: Duration, outcome: Result<(), CallError>) {
         let now = clock.now();
+        // Count the outcome by the time at which it arrived.
         if clock.is_measured(now) {
             let slice = self.slice_at(now - clock.begin);
             slice.answers_come += u64::from(outcome.is_ok());
@@ -91,6 +94,7 @@ impl Recorder {
             self.answered_in_window += u64::from(outcome.is_ok());
         }
         self.answered_since_start += u64::from(outcome.is_ok());
+        // The remaining counts go by the time for which the request was scheduled.
         if intended < clock.begin || intended > clock.end() {
             return;
         }

@@ -1,5 +1,5 @@
-//! A thread of the generator with its own event loop. It runs its share of the clients, or sends its share of the
-//! arrivals. The first is a closed loop, and the second an open loop with a fixed rate.
+//! A thread of the generator with its own event loop. In a closed loop, it runs its share of the clients, each of
+//! which waits for a response before it sends again. In an open loop, it sends its share of a fixed request rate.
 
 use std::io;
 use std::pin::pin;
@@ -20,7 +20,7 @@ use crate::payload::Payload;
 use crate::recorder::Recorder;
 use crate::schedule::SendSchedule;
 
-/// Time in addition to the timeout of requests, for those that are in progress at the end.
+/// At the end, requests in progress are awaited for their timeout plus this time.
 const DRAIN_GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
@@ -147,13 +147,13 @@ async fn open_loop(
     let mut request_number = task.thread;
     let mut ended = pin!(wait_for_end(&clock));
     for intended in schedule.by_ref() {
-        let sent_at = end_of_gathering(intended, task.load.gathered_for);
+        let send_at = end_of_gathering(intended, task.load.gathered_for);
         let due = async {
-            pacer.sleep_until(clock.instant(sent_at)).await?;
+            pacer.sleep_until(clock.instant(send_at)).await?;
             // The semaphore is never closed, so this cannot fail.
             free_permits.clone().acquire_owned().await.map_err(io::Error::other)
         };
-        // The end of the measurement also interrupts the wait for a free slot.
+        // The end of the measurement also interrupts the wait for a permit.
         let permit = tokio::select! {
             biased;
             permit = due => permit?,
@@ -168,7 +168,7 @@ async fn open_loop(
             break;
         }
         if clock.is_measured(intended) {
-            task.record(|recorder| recorder.record_lag(now.saturating_sub(sent_at)));
+            task.record(|recorder| recorder.record_lag(now.saturating_sub(send_at)));
         }
         let task = task.clone();
         let clock = clock.clone();
@@ -182,12 +182,12 @@ async fn open_loop(
         });
         request_number = request_number.wrapping_add(1);
     }
-    // These requests were scheduled for the measurement, but had no free slot.
+    // These requests were scheduled for the measurement, but it ended before they got a permit.
     let left = schedule.take_while(|intended| !clock.is_over(*intended));
     let not_sent = left.filter(|intended| *intended >= clock.begin).count() as u64;
     task.record(|recorder| recorder.not_sent += not_sent);
     let all_permits = u32::try_from(permits).unwrap_or(u32::MAX);
-    // Requests that have not ended by then never will, and are not counted.
+    // Each request in progress holds a permit, so this waits for all of them. Those that outlast it are not counted.
     let _ =
         tokio::time::timeout(task.load.timeout + DRAIN_GRACE, free_permits.acquire_many(all_permits)).await;
     Ok(())
@@ -226,7 +226,7 @@ fn count_not_sent(task: &ThreadTask, clock: &RunClock, intended: Duration) {
 /// Connections for the requests of an open loop.
 enum Pool {
     Grpc(Vec<GrpcConnection>),
-    /// The idle connections. The number of slots limits their total number.
+    /// The idle connections. The limit on requests in progress also limits the number of connections.
     Rest(Mutex<Vec<RestConnection>>),
 }
 

@@ -16,7 +16,7 @@ use tonic::{Code, Request, Status};
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 const CALL_LIMIT: Duration = Duration::from_secs(10);
-const WRITE_LIMIT: Duration = Duration::from_secs(30);
+const RETRY_LIMIT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const CHUNK_BYTES: usize = 256 * 1024;
 
@@ -184,7 +184,7 @@ impl Admin {
         .await
     }
 
-    /// Sends the write to one node only once, for tests of refusals.
+    /// Asks the first node to route all traffic to `version`. Does not retry, so that tests can see the error.
     pub async fn try_set_route(
         &self,
         model: &str,
@@ -209,7 +209,7 @@ impl Admin {
         self.set_placement_with(model, replicas, None).await
     }
 
-    /// Also sets the time without requests after which a version is unloaded, unless it is `None`.
+    /// Like `set_placement`, but also sets the time without requests after which a version is unloaded, if given.
     pub async fn set_placement_with(
         &self,
         model: &str,
@@ -339,7 +339,7 @@ impl Admin {
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
-        let deadline = Instant::now() + WRITE_LIMIT;
+        let deadline = Instant::now() + RETRY_LIMIT;
         let mut last_error = String::new();
         for channel in self.nodes.iter().cycle() {
             if Instant::now() >= deadline {
@@ -355,7 +355,7 @@ impl Admin {
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
-        bail!("no node answered within {WRITE_LIMIT:?}; the last one: {last_error}")
+        bail!("no node answered within {RETRY_LIMIT:?}; the last one: {last_error}")
     }
 }
 
@@ -365,7 +365,8 @@ pub fn channel(address: &SocketAddr) -> Result<Channel> {
 }
 
 fn is_transient(status: &Status) -> bool {
-    std::error::Error::source(status).is_some()
+    let is_transport_error = std::error::Error::source(status).is_some();
+    is_transport_error
         || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
 }
 

@@ -1,4 +1,4 @@
-//! A real Kafka broker, with clients that record which messages it has accepted and returns.
+//! A real Kafka broker, with a writer that records which messages the broker has accepted, and a reader.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -26,7 +26,7 @@ const KEYS: u64 = 50;
 /// Time that the broker gets to acknowledge the last messages of a writer.
 const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 const WRITE_EVERY: Duration = Duration::from_millis(2);
-/// If no message comes for this long, the topic is read completely.
+/// If no message comes for this long, the reader assumes that it has reached the end of the topic.
 const QUIET: Duration = Duration::from_secs(3);
 
 /// A broker on loopback. Dropping the value stops it.
@@ -92,8 +92,8 @@ impl Broker {
         let admin: AdminClient<DefaultClientContext> = self.config().create()?;
         let topics: Vec<NewTopic<'_>> =
             names.iter().map(|name| NewTopic::new(name, partitions, TopicReplication::Fixed(1))).collect();
-        for made in admin.create_topics(&topics, &AdminOptions::new()).await? {
-            made.map_err(|(name, error)| anyhow::anyhow!("topic {name}: {error}"))?;
+        for outcome in admin.create_topics(&topics, &AdminOptions::new()).await? {
+            outcome.map_err(|(name, error)| anyhow::anyhow!("topic {name}: {error}"))?;
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use crate::reserved_port::ReservedPort;
 use crate::site::TestPaths;
 use crate::wait;
 
-/// This is long enough for a debug build on two busy cores.
+/// Time that a node or a model version gets to become ready. It is long enough for a debug build on two busy cores.
 pub const START_LIMIT: Duration = Duration::from_secs(60);
 const PROBE_LIMIT: Duration = Duration::from_secs(2);
 // Last octets of the first node's address and of its proxy's, in a cluster whose links can be cut.
@@ -81,7 +81,7 @@ impl ClusterConfig {
 pub struct TestCluster {
     // This field comes before the folder, so that the processes end before their files are removed.
     nodes: Vec<NodeProcess>,
-    kept_ports: Vec<ReservedPort>,
+    reserved_ports: Vec<ReservedPort>,
     network: Network,
     site: TestPaths,
     config: ClusterConfig,
@@ -103,7 +103,7 @@ impl TestCluster {
         let subnet = (rand::random_range(64..=250), rand::random_range(1..=250));
         Ok(Self {
             nodes: Vec::new(),
-            kept_ports: Vec::new(),
+            reserved_ports: Vec::new(),
             network: Network::default(),
             site: paths.clone(),
             config,
@@ -114,7 +114,7 @@ impl TestCluster {
     }
 
     /// Starts a cluster. The first node founds it, and the others join by `--join`. Returns once the cluster
-    /// has settled.
+    /// has settled, as defined by [`Self::settled`].
     pub async fn start(paths: &TestPaths, config: ClusterConfig, nodes: usize) -> Result<Self> {
         let mut cluster = Self::empty(paths, config)?;
         for node in 0..nodes {
@@ -207,7 +207,7 @@ impl TestCluster {
         let mut port = || -> Result<u16> {
             let reserved = ReservedPort::on(host)?;
             let port = reserved.port;
-            self.kept_ports.push(reserved);
+            self.reserved_ports.push(reserved);
             Ok(port)
         };
         Ok(Ports { rest: port()?, grpc: port()?, metrics: port()?, peer: port()? })
@@ -221,7 +221,8 @@ impl TestCluster {
     /// Restarts a node with its data and ports, and waits until it is ready.
     pub async fn restart(&mut self, index: usize) -> Result<()> {
         let ports = self.nodes[index].ports();
-        self.start_again(index, ports, None).await?;
+        let new_join = None;
+        self.start_again(index, ports, new_join).await?;
         self.nodes[index].ready(START_LIMIT).await
     }
 
@@ -340,7 +341,7 @@ impl TestCluster {
     }
 
     /// Waits until every running node reports that all of them are members, that the largest possible odd
-    /// number of them votes, that there is a leader, and that all have applied the same log.
+    /// number of them votes, that there is a leader, and that all have applied the same Raft log.
     pub async fn settled(&mut self, limit: Duration) -> Result<()> {
         let running = self.running();
         let cluster = &*self;
@@ -410,7 +411,7 @@ impl TestCluster {
         self.version_ready(model, label, nodes, START_LIMIT).await
     }
 
-    /// Waits until a node has applied the log up to `log_index`.
+    /// Waits until a node has applied the Raft log up to `log_index`.
     pub async fn applied(&self, index: usize, log_index: u64, limit: Duration) -> Result<()> {
         wait::until(&format!("log index {log_index} to be applied"), limit, || async {
             let applied = self.status_of(index).await?.applied_index;

@@ -29,7 +29,7 @@ impl Digit {
         Self { pixels: Bytes::from_static(&[0; PIXELS * 4]), label: 0 }
     }
 
-    /// Request for a prediction by the route.
+    /// Request for a prediction. It names no version, so the model's route chooses one.
     pub fn request(&self) -> ModelInferRequest {
         let input = InferInputTensor {
             name: "pixels".to_owned(),

@@ -41,6 +41,7 @@ pub enum ImageOrder {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SentReward {
+    /// Id of the prediction that the feedback is about.
     pub decision: String,
     /// Whether the predicted label was right.
     pub correct: bool,
@@ -215,11 +216,11 @@ impl Load {
         let mut worker_stats = Vec::new();
         let mut workers = Vec::new();
         for worker in 0..targets.count() * config.workers_per_node {
-            let ledger = Arc::new(Mutex::new(LoadStats::default()));
+            let stats = Arc::new(Mutex::new(LoadStats::default()));
             let home = worker % targets.count();
             let caller = RetryingClient::new(targets.clone(), home);
-            workers.push(tokio::spawn(work(Arc::clone(&inner), Arc::clone(&ledger), caller, home)));
-            worker_stats.push(ledger);
+            workers.push(tokio::spawn(work(Arc::clone(&inner), Arc::clone(&stats), caller, home)));
+            worker_stats.push(stats);
         }
         Self { inner, worker_stats, workers }
     }
@@ -240,8 +241,8 @@ impl Load {
     /// Counts so far.
     pub fn ledger(&self) -> Result<LoadStats> {
         let mut sum = LoadStats::default();
-        for ledger in &self.worker_stats {
-            sum.add(&ledger.lock())?;
+        for stats in &self.worker_stats {
+            sum.add(&stats.lock())?;
         }
         sum.lasted = self.inner.lasted.lock().clone();
         Ok(sum)
@@ -253,6 +254,7 @@ impl Load {
         for worker in std::mem::take(&mut self.workers) {
             worker.await.context("a worker has panicked")??;
         }
+        // Starting another phase records the duration of the last one.
         self.phase("end");
         self.ledger()
     }
@@ -272,7 +274,7 @@ fn micros(duration: Duration) -> u64 {
 
 async fn work(
     inner: Arc<Inner>,
-    ledger: Arc<Mutex<LoadStats>>,
+    stats: Arc<Mutex<LoadStats>>,
     mut caller: RetryingClient,
     home: usize,
 ) -> Result<()> {
@@ -280,12 +282,12 @@ async fn work(
         let image = inner.draw();
         let started_in = inner.phase();
         let started = Instant::now();
-        ledger.lock().sent += 1;
+        stats.lock().sent += 1;
         let answer = caller
             .infer(&image.request(), |miss| {
                 // The miss counts for the current phase, which may be later than the one in which the request
                 // began.
-                count_miss(&mut ledger.lock().retried, &inner.phase(), miss);
+                count_miss(&mut stats.lock().retried, &inner.phase(), miss);
             })
             .await;
         let latency_us = micros(started.elapsed()).clamp(1, LATENCY_MAX_US);
@@ -293,7 +295,7 @@ async fn work(
             Ok(response) => {
                 let prediction = DigitPrediction::read(&response)?;
                 let correct = prediction.label == i64::from(image.label);
-                count_response(&mut ledger.lock(), started_in, home, &prediction, correct, latency_us)?;
+                count_response(&mut stats.lock(), started_in, home, &prediction, correct, latency_us)?;
                 if let Some(rewards) = inner.rewards.as_ref()
                     && !prediction.rollout.is_empty()
                 {
@@ -301,7 +303,7 @@ async fn work(
                     let _ = rewards.send(SentReward { decision: prediction.decision, correct }).await;
                 }
             }
-            Err(miss) => count_miss(&mut ledger.lock().failed, &inner.phase(), miss),
+            Err(miss) => count_miss(&mut stats.lock().failed, &inner.phase(), miss),
         }
         let pause_us = inner.pause_us.load(Ordering::Relaxed);
         if pause_us > 0 {
@@ -312,19 +314,19 @@ async fn work(
 }
 
 fn count_response(
-    ledger: &mut LoadStats,
+    stats: &mut LoadStats,
     started_in: String,
     home: usize,
     prediction: &DigitPrediction,
     correct: bool,
     latency_us: u64,
 ) -> Result<()> {
-    ledger.answered += 1;
-    ledger.newest_epoch = ledger.newest_epoch.max(prediction.epoch);
-    let served = ledger.served.entry((started_in.clone(), prediction.version.clone())).or_default();
+    stats.answered += 1;
+    stats.newest_epoch = stats.newest_epoch.max(prediction.epoch);
+    let served = stats.served.entry((started_in.clone(), prediction.version.clone())).or_default();
     served.count += 1;
     served.correct += u64::from(correct);
-    let client_latency = match ledger.client_latency.entry((started_in, home)) {
+    let client_latency = match stats.client_latency.entry((started_in, home)) {
         std::collections::btree_map::Entry::Occupied(client_latency) => client_latency.into_mut(),
         std::collections::btree_map::Entry::Vacant(vacant) => vacant.insert(ClientLatency::new()?),
     };

@@ -136,8 +136,8 @@ enum Scenario {
 #[tokio::main]
 async fn main() -> ExitCode {
     let command = Arguments::parse().command;
-    let on_error = if matches!(command, ChaosCommand::Scenario(_)) { 1 } else { 2 };
-    // This future is dropped on a signal too, so that no node keeps running.
+    let error_exit_code = if matches!(command, ChaosCommand::Scenario(_)) { 1 } else { 2 };
+    // A signal drops the future of `execute`, which kills its nodes.
     let outcome = tokio::select! {
         outcome = Box::pin(execute(command)) => outcome,
         Ok(()) = interrupted() => {
@@ -147,7 +147,7 @@ async fn main() -> ExitCode {
     };
     outcome.unwrap_or_else(|error| {
         eprintln!("starling-chaos: {error:#}");
-        ExitCode::from(on_error)
+        ExitCode::from(error_exit_code)
     })
 }
 
@@ -162,9 +162,9 @@ async fn interrupted() -> std::io::Result<()> {
 async fn execute(command: ChaosCommand) -> Result<ExitCode> {
     match command {
         ChaosCommand::Run { seed, report, options } => {
-            let site = TestPaths::find_binary()?;
+            let paths = TestPaths::find_binary()?;
             let check_report =
-                Box::pin(run::run(&site, &options, seed, &report, |line| println!("{line}"))).await?;
+                Box::pin(run::run(&paths, &options, seed, &report, |line| println!("{line}"))).await?;
             println!("\n{check_report}\nreport: {}", report.join("report.html").display());
             Ok(check_report.conclusion().exit_code())
         }
@@ -178,29 +178,29 @@ async fn execute(command: ChaosCommand) -> Result<ExitCode> {
 }
 
 async fn run_scenario(scenario: Scenario) -> Result<ChaosReport> {
-    let site = TestPaths::find()?;
+    let paths = TestPaths::find()?;
     let report = match scenario {
         // The demo prints its own table before it suggests the next steps.
-        Scenario::Demo { keep } => return demo::run(&site, DemoOptions { keep }).await,
+        Scenario::Demo { keep } => return demo::run(&paths, DemoOptions { keep }).await,
         // This scenario prints its own tables while it runs.
-        Scenario::Rollouts => return rollouts::run(&site).await,
-        Scenario::Alerts => alerts::run(&site).await?,
-        Scenario::Jobs { seed } => jobs::run(&site, seed).await?,
+        Scenario::Rollouts => return rollouts::run(&paths).await,
+        Scenario::Alerts => alerts::run(&paths).await?,
+        Scenario::Jobs { seed } => jobs::run(&paths, seed).await?,
         #[cfg(feature = "streams")]
         Scenario::Streams { seed, faults } => {
-            starling_chaos::scenarios::streams::run(&site, seed, faults).await?
+            starling_chaos::scenarios::streams::run(&paths, seed, faults).await?
         }
-        Scenario::Failover { kills } => failover::run(&site, kills).await?,
-        Scenario::KillLeader => leader_fault::run(&site, FaultKind::Kill).await?,
-        Scenario::KillAll => kill_all::run(&site).await?,
-        Scenario::PauseLeader => leader_fault::run(&site, FaultKind::Pause).await?,
-        Scenario::Partition => partition::run(&site).await?,
-        Scenario::RollingRestart => rolling_restart::run(&site).await?,
-        Scenario::Locking => locking::run(&site).await?,
-        Scenario::Machines { seed } => machines::run(&site, seed).await?,
-        Scenario::Upgrade { from } => upgrade::run(&site, &from).await?,
-        Scenario::JoinSnapshot => join_snapshot::run(&site).await?,
-        Scenario::BootstrapRace { seed } => bootstrap_race::run(&site, seed).await?,
+        Scenario::Failover { kills } => failover::run(&paths, kills).await?,
+        Scenario::KillLeader => leader_fault::run(&paths, FaultKind::Kill).await?,
+        Scenario::KillAll => kill_all::run(&paths).await?,
+        Scenario::PauseLeader => leader_fault::run(&paths, FaultKind::Pause).await?,
+        Scenario::Partition => partition::run(&paths).await?,
+        Scenario::RollingRestart => rolling_restart::run(&paths).await?,
+        Scenario::Locking => locking::run(&paths).await?,
+        Scenario::Machines { seed } => machines::run(&paths, seed).await?,
+        Scenario::Upgrade { from } => upgrade::run(&paths, &from).await?,
+        Scenario::JoinSnapshot => join_snapshot::run(&paths).await?,
+        Scenario::BootstrapRace { seed } => bootstrap_race::run(&paths, seed).await?,
     };
     println!("{}", report.table());
     Ok(report)

@@ -67,7 +67,7 @@ impl Network {
         self.directory.lock().pids.insert(node, pid);
     }
 
-    /// Connections from this address are the node's. That is much cheaper than finding their process.
+    /// Attributes connections from this address to the node, which is much cheaper than looking up their process.
     pub fn set_address(&self, node: usize, address: IpAddr) {
         self.directory.lock().addresses.insert(address, node);
     }
@@ -153,6 +153,7 @@ struct Proxy {
 }
 
 impl Proxy {
+    /// Finds out who opened the connection from `source`, and counts it if an unknown program has called a node.
     async fn dialler(&self, source: SocketAddr) -> Dialler {
         let directory = self.directory.lock().clone();
         if let Some(node) = directory.addresses.get(&source.ip()) {
@@ -176,7 +177,8 @@ impl Proxy {
         };
         let mut forward = Direction { rules: self.rules.clone(), dialled, is_reply: false };
         let back = Direction { is_reply: true, ..forward.clone() };
-        // If the dialler gives up while the link is cut, the node never learns of the connection.
+        // Buffer the dialler's bytes until the link is open. If it gives up before then, the node never learns of the
+        // connection.
         let mut first_bytes = Vec::new();
         loop {
             tokio::select! {
@@ -222,7 +224,7 @@ impl Direction {
         self.rules.wait_for(is_open).await.is_ok()
     }
 
-    /// Copies bytes until the sender closes the connection. That, too, arrives only over a working link.
+    /// Copies bytes until the sender closes the connection. A cut link holds back the close as well.
     async fn pump(mut self, mut from: OwnedReadHalf, mut to: OwnedWriteHalf) {
         // Each chunk has its delivery time, or `None` if it is not delayed.
         let (sender, mut chunks) = mpsc::channel::<(Option<Instant>, Vec<u8>)>(CHUNKS_MAX);

@@ -1,5 +1,5 @@
 //! Controls a real `starling` process. It can be started, killed, paused, stopped and started again. The
-//! ready file shows when it listens.
+//! process writes a ready file, which shows when it listens.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -117,20 +117,26 @@ impl NodeProcess {
 
     /// Waits until the servers listen. From then on the ports are known.
     pub async fn listening(&mut self, limit: Duration) -> Result<()> {
-        self.ready_file(limit, |_| true).await
+        let any_file = |_: &ReadyFile| true;
+        self.wait_for_ready_file(limit, any_file).await
     }
 
     /// Waits until the node can answer.
     pub async fn ready(&mut self, limit: Duration) -> Result<()> {
-        self.ready_file(limit, |file| file.ready).await
+        self.wait_for_ready_file(limit, |file| file.ready).await
     }
 
-    async fn ready_file(&mut self, limit: Duration, enough: impl Fn(&ReadyFile) -> bool) -> Result<()> {
+    /// Waits for a ready file that meets the condition, and stores its ports and node id.
+    async fn wait_for_ready_file(
+        &mut self,
+        limit: Duration,
+        is_sufficient: impl Fn(&ReadyFile) -> bool,
+    ) -> Result<()> {
         let path = self.spec.home.join("ready.json");
         let deadline = tokio::time::Instant::now() + limit;
         loop {
             if let Some(file) = read_ready_file(&path)?
-                && enough(&file)
+                && is_sufficient(&file)
             {
                 self.ports = Ports {
                     rest: port_of(&file.rest)?,
@@ -328,6 +334,7 @@ pub fn children(parent_pid: u32) -> Vec<u32> {
     let child = |entry: std::fs::DirEntry| {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
         let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
+        // The format is `pid (name) state parent_pid ...`.
         let parent = stat.rsplit(')').next()?.split_whitespace().nth(1)?;
         (parent.parse() == Ok(parent_pid)).then_some(pid)
     };

@@ -66,18 +66,18 @@ impl std::fmt::Display for Evidence {
 
 /// Runs `starling` with these arguments against the first running node. If the exit code is not 0, returns
 /// the output as an error.
-pub async fn starling(cluster: &mut TestCluster, words: &[&str]) -> Result<String> {
-    let (code, text) = starling_exit(cluster, words).await?;
-    ensure!(code == Some(0), "starling {} exited with {code:?}: {text}", words.join(" "));
+pub async fn starling(cluster: &mut TestCluster, command: &[&str]) -> Result<String> {
+    let (code, text) = starling_exit(cluster, command).await?;
+    ensure!(code == Some(0), "starling {} exited with {code:?}: {text}", command.join(" "));
     Ok(text)
 }
 
 /// Runs `starling` in the same way, and returns its exit code and output.
-pub async fn starling_exit(cluster: &mut TestCluster, words: &[&str]) -> Result<(Option<i32>, String)> {
+pub async fn starling_exit(cluster: &mut TestCluster, command: &[&str]) -> Result<(Option<i32>, String)> {
     let first = cluster.running().first().copied().context("no node runs")?;
     let server = cluster.nodes()[first].grpc().to_string();
     let mut args = vec!["--server", server.as_str()];
-    args.extend_from_slice(words);
+    args.extend_from_slice(command);
     run_to_end(cluster.site(), &args, COMMAND_LIMIT).await
 }
 
@@ -88,7 +88,8 @@ pub async fn apply(cluster: &mut TestCluster, manifest: &Path) -> Result<String>
 
 /// All events of a rollout so far, in order.
 pub async fn history(admin: &Admin, name: &str) -> Result<Vec<ObservedEvent>> {
-    let records = admin.events(0).await?;
+    let from_index = 0;
+    let records = admin.events(from_index).await?;
     let rollout_records = records.into_iter().filter(|record| record.kind.starts_with("Rollout"));
     let mut events = Vec::new();
     for record in rollout_records {

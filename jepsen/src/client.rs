@@ -27,7 +27,7 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddress {
     pub is_tls: bool,
-    /// An IPv6 address has its brackets.
+    /// An IPv6 address includes its brackets, as in `[::1]`.
     host: String,
     port: u16,
 }

@@ -179,7 +179,7 @@ pub struct Verification {
 }
 
 impl Verification {
-    /// Whether two nodes have different states at the same log index.
+    /// Whether two nodes have different states at the same Raft log index.
     pub fn has_diverged(&self) -> bool {
         let mut digests = self.digests.iter().map(|(_, digest)| digest).filter(|digest| !digest.is_empty());
         digests.next().is_some_and(|first| digests.any(|digest| digest != first))

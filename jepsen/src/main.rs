@@ -19,7 +19,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Time between two rounds of reads and writes.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
-const INTERRUPTED: u8 = 130;
+const INTERRUPTED_EXIT_CODE: u8 = 130;
 
 #[derive(Debug, Parser)]
 #[command(version, about = "Record histories of a Starling cluster and check them")]
@@ -125,7 +125,7 @@ async fn run(args: RunArgs) -> Result<ExitCode> {
         outcome = traffic => Some(outcome),
         () = interruption.wait() => None,
     };
-    let winding_up = Box::pin(async {
+    let clean_up = Box::pin(async {
         workload.stop().await;
         if matches!(outcome, Some(Ok(()))) {
             workload.verify().await;
@@ -133,16 +133,17 @@ async fn run(args: RunArgs) -> Result<ExitCode> {
         workload.clean_up().await
     });
     let cleaned = tokio::select! {
-        cleaned = winding_up => cleaned,
+        cleaned = clean_up => cleaned,
         () = interruption.wait() => Err(anyhow::anyhow!("interrupted")),
     };
     if let Err(error) = &cleaned {
         eprintln!("the cluster was not cleaned up ({error:#}): {}", workload.manual_clean_up());
     }
+    // An error of the traffic is returned only now, so that the clean-up runs in any case.
     let is_interrupted = outcome.transpose()?.is_none();
     let verdict = check_and_report(&recorder.finish()?, args.html.as_deref())?;
     Ok(match (is_interrupted, cleaned) {
-        (true, _) => ExitCode::from(INTERRUPTED),
+        (true, _) => ExitCode::from(INTERRUPTED_EXIT_CODE),
         (false, Ok(())) => verdict,
         (false, Err(_)) => ExitCode::FAILURE,
     })

@@ -12,7 +12,7 @@ use super::{CallError, ErrorCode, Failure, RECONNECT_PAUSE, ServerAddress, dial,
 use crate::BenchError;
 use crate::payload::PreparedRequest;
 
-/// The windows are so large that a response never waits for the reader.
+/// The flow-control windows are so large that a response never waits for the reader.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Number of attempts for a request that the server does not begin to process.
@@ -83,7 +83,7 @@ impl GrpcConnection {
                 Ok(())
             }
             Err(error) => {
-                // Without a pause, clients that fail at once would only open connections.
+                // Without a pause, clients would reconnect in a busy loop while the server is down.
                 tokio::time::sleep(RECONNECT_PAUSE).await;
                 Err(CallError::connection(error))
             }
@@ -112,6 +112,7 @@ async fn handshake(address: &ServerAddress) -> Result<SendRequest<Bytes>, BenchE
 async fn exchange(sender: SendRequest<Bytes>, request: &PreparedRequest) -> Result<(), Failure> {
     let not_started = |error: h2::Error| Failure::NotStarted(CallError::connection(error));
     let mut sender = sender.ready().await.map_err(not_started)?;
+    // The boolean of the next two calls says whether the frame ends the stream.
     let (answer, mut body) = sender.send_request(request.head.clone(), false).map_err(not_started)?;
     body.send_data(request.body.clone(), true).map_err(classify_error)?;
     let answer = answer.await.map_err(classify_error)?;
@@ -142,8 +143,8 @@ fn classify_error(error: h2::Error) -> Failure {
             message: truncate_message(error.to_string()),
         });
     }
-    // Only streams after the last one that a GOAWAY frame names end with its error. The server has not
-    // processed them, and will not.
+    // A GOAWAY frame names the last stream that the server may process. Only later streams end with a GOAWAY
+    // error, so the server has not processed this request, and will not.
     let is_unprocessed = error.is_go_away() && error.is_remote();
     let failure = CallError::connection(error);
     if is_unprocessed { Failure::NotStarted(failure) } else { Failure::Failed(failure) }
@@ -156,7 +157,7 @@ fn status_in(headers: &HeaderMap) -> Option<Result<(), CallError>> {
         return Some(Ok(()));
     }
     let number = status.to_str().ok().and_then(|number| number.parse().ok()).unwrap_or(GRPC_UNKNOWN);
-    // tonic decodes the percent signs.
+    // The message is percent-encoded, and tonic decodes it.
     let message = tonic::Status::from_header_map(headers).map(|status| status.message().to_owned());
     Some(Err(CallError {
         code: ErrorCode::Grpc(number),

@@ -152,8 +152,8 @@ pub(crate) async fn dial(address: &ServerAddress) -> Result<IoStream, BenchError
             Some(tls) => Ok(Either::Right(tls.over(stream, server).await?)),
         }
     };
-    let refused = || unreachable(format!("no connection within {CONNECT_TIMEOUT:?}"));
-    tokio::time::timeout(CONNECT_TIMEOUT, dialling).await.unwrap_or_else(|_| Err(refused()))
+    let timed_out = || unreachable(format!("no connection within {CONNECT_TIMEOUT:?}"));
+    tokio::time::timeout(CONNECT_TIMEOUT, dialling).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
 fn out_of_files(error: &io::Error) -> bool {

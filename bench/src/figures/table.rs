@@ -1,4 +1,4 @@
-//! Formats the comparison as columns for a terminal, or as Markdown tables. Pure.
+//! Formats the comparison as columns for a terminal, or as Markdown tables.
 
 use std::fmt::Write;
 
@@ -16,7 +16,7 @@ const MEASUREMENT_HEADINGS: [&str; 8] = [
     "generator CPU µs",
 ];
 
-/// Both tables, aligned.
+/// Formats the table of figures and the table of measurements as aligned columns.
 pub fn text(figures: &Figures) -> String {
     let mut text = String::new();
     write_aligned_table(&mut text, &ROW_HEADINGS, figures.rows.iter().map(row_cells));

@@ -17,7 +17,7 @@ const ELEMENTS_MAX: i64 = 1 << 28;
 const INTEGERS: u8 = 2;
 const TEXT_CHARACTERS: usize = 8;
 
-/// Lengths for the axes that the signature leaves open.
+/// Lengths for the open axes, which are those with a length of -1 in the signature.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AxisLengths {
     /// Number of rows, which is the length of the first axis if that is open.
@@ -71,7 +71,7 @@ pub fn inputs_of(signature: &ModelInputs, inputs: &AxisLengths) -> Result<Vec<Ve
     for tensor in &signature.inputs {
         if let Some(shape) = inputs.shapes.get(&tensor.name) {
             let fits = shape.len() == tensor.shape.len()
-                && shape.iter().zip(&tensor.shape).all(|(has, wanted)| *wanted == -1 || has == wanted);
+                && shape.iter().zip(&tensor.shape).all(|(length, wanted)| *wanted == -1 || length == wanted);
             if !fits {
                 return refuse(format!(
                     "input '{}' has shape {:?} in the signature; {shape:?} does not fit",
@@ -133,7 +133,8 @@ fn bf16(value: f32) -> u16 {
     (value.to_bits() >> 16) as u16
 }
 
-/// Converts a number from 0 to 1. Numbers that are too small for a normal half float become 0.
+/// Converts a number between 0 and 1 to a half float, by changing the exponent's bias and keeping the upper 10 of
+/// the 23 mantissa bits. Numbers that are too small for a normal half float become 0.
 fn fp16(value: f32) -> u16 {
     const SINGLE_BIAS: u32 = 127;
     const HALF_BIAS: u32 = 15;

@@ -133,13 +133,13 @@ fn json_data(datatype: &str, raw: &[u8]) -> Result<Vec<Value>, String> {
     })
 }
 
-/// Splits raw data into texts. Each text follows its length in four bytes.
+/// Splits raw data into texts. Each text is preceded by its length as a little-endian `u32`.
 fn texts(mut raw: &[u8]) -> Result<Vec<Value>, String> {
     let mut texts = Vec::new();
     while !raw.is_empty() {
-        let cut = || "a BYTES tensor is truncated".to_owned();
-        let (length, rest) = raw.split_first_chunk::<4>().ok_or_else(cut)?;
-        let (text, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(cut)?;
+        let truncated = || "a BYTES tensor is truncated".to_owned();
+        let (length, rest) = raw.split_first_chunk::<4>().ok_or_else(truncated)?;
+        let (text, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(truncated)?;
         let text =
             std::str::from_utf8(text).map_err(|_| "bytes that are not UTF-8 cannot be sent as JSON")?;
         texts.push(json!(text));

@@ -98,7 +98,7 @@ pub struct ServerTimes {
 }
 
 impl ServerTimes {
-    /// Means between two readings; `None` if no request was answered.
+    /// Means between two snapshots of the statistics; `None` if no request was answered.
     pub fn between(before: &Statistics, after: &Statistics) -> Option<Self> {
         let success = after.success - before.success;
         if success.count == 0 {
@@ -121,7 +121,7 @@ impl ServerTimes {
         self.queue_us + self.input_us + self.output_us
     }
 
-    /// Share of the request's time that the four parts explain.
+    /// Share of the request's time that was spent in the queue, on inputs, in the model and on outputs.
     pub fn accounted_for(&self) -> f64 {
         (self.overhead_us() + self.infer_us) / self.request_us
     }

@@ -66,6 +66,7 @@ struct Time {
 }
 
 pub(super) async fn signature(model: &ServedModel) -> Result<ModelInputs, BenchError> {
+    // The model's path without a suffix returns its metadata.
     let (status, body) = get(model, "").await?;
     if !status.is_success() {
         return Err(refusal(status, &body));
@@ -128,8 +129,8 @@ async fn get(model: &ServedModel, suffix: &str) -> Result<(StatusCode, Bytes), B
         let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
         Ok((status, body.map_err(|error| model.unreachable(error))?.to_bytes()))
     };
-    // The connection's task performs the exchange. If the connection ends first, its error is more precise
-    // than that of the interrupted exchange.
+    // The exchange progresses only while `connection` is polled. If the connection ends first, its error is more
+    // precise than that of the interrupted exchange.
     tokio::pin!(exchange);
     tokio::select! {
         outcome = &mut exchange => outcome,

@@ -1,4 +1,4 @@
-//! Works out which nodes and links a step of the schedule hits. Pure. The holder is the node that has loaded the
+//! Works out which nodes and links a step of the schedule hits. The holder is the node that has loaded the
 //! workload's single-replica model.
 
 use rand::SeedableRng;
@@ -32,6 +32,7 @@ impl Roles {
     pub(super) fn order(&self, step: &FaultStep) -> Vec<usize> {
         let mut order = self.members.clone();
         order.shuffle(&mut StdRng::seed_from_u64(step.shuffle.into()));
+        // `false` sorts first, so the key is false for the nodes that match the target.
         order.sort_by_key(|node| match step.target {
             FaultTarget::Leader => Some(*node) != self.leader,
             FaultTarget::Follower => Some(*node) == self.leader,
@@ -87,7 +88,7 @@ pub(super) fn fault_event(step: &FaultStep, roles: &Roles) -> FaultEvent {
             let signal = if matches!(step.action, FaultAction::Kill { .. }) { "SIGKILL" } else { "SIGSTOP" };
             format!("{signal} to {}", roles.name(&fault.down))
         }
-        // A non-voting node would leave the cluster for good, which is what scaling in tests.
+        // Non-voting nodes are spared, since SIGTERM makes them leave the cluster for good. `ScaleIn` tests that.
         FaultAction::Sigterm { spread } => {
             fault.down = roles.ordinary(&order)[..roles.count(spread)].to_vec();
             fault.is_graceful = true;
@@ -187,6 +188,7 @@ pub(super) fn fault_event(step: &FaultStep, roles: &Roles) -> FaultEvent {
             String::new()
         }
     };
+    // A fault that stops, adds or removes nodes affects those nodes instead of the target.
     if let Some(nodes) =
         [&fault.down, &fault.added, &fault.removed].into_iter().find(|nodes| !nodes.is_empty())
     {
@@ -201,7 +203,8 @@ pub(super) fn fault_event(step: &FaultStep, roles: &Roles) -> FaultEvent {
     fault
 }
 
-/// Cuts the links between distant nodes, so that each node reaches a majority but no two reach the same.
+/// Arranges the nodes in a ring, and returns the links between distant ones. With these links cut, each node
+/// reaches a different majority.
 fn ring(order: &[usize]) -> Vec<NodePair> {
     let count = order.len();
     let reach = (order.len() / 2).div_ceil(2);

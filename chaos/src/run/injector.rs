@@ -22,7 +22,7 @@ use crate::scenarios::STOP_LIMIT;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const VERIFY_AGAIN_AFTER: Duration = Duration::from_millis(500);
 /// Longest wait for the cluster to have its full number of voters again. The next fault begins in any case.
-const VOTES_LIMIT_NS: u64 = 15_000_000_000;
+const VOTERS_WAIT_NS: u64 = 15_000_000_000;
 /// Load time of the single-replica model while nodes get SIGTERM. With a fast load, requests would succeed even if
 /// the model's node stopped without handing the model over.
 const SLOW_LOAD: Duration = Duration::from_secs(4);
@@ -56,11 +56,12 @@ impl<'a> Injector<'a> {
     ) -> Result<bool> {
         let started = Instant::now();
         let deadline_ns = self.recorder.now_ns() + HEAL_BOUND_NS;
+        // `clean_ns` returns a time once each member has reported that it has no problems.
         let is_clean = self.wait(deadline_ns, |history| clean_ns(history, &self.members, 0).is_some()).await;
         ensure!(is_clean, "the new cluster reports problems before any fault; its history has them");
         for (number, step) in steps.iter().enumerate() {
             tokio::time::sleep_until(started + Duration::from_secs(step.at_s)).await;
-            self.wait(self.recorder.now_ns() + VOTES_LIMIT_NS, |history| self.are_votes_in_place(history))
+            self.wait(self.recorder.now_ns() + VOTERS_WAIT_NS, |history| self.are_voters_settled(history))
                 .await;
             let fault =
                 FaultEvent { number, started_ns: self.recorder.now_ns(), ..fault_event(step, &self.roles()) };
@@ -80,6 +81,7 @@ impl<'a> Injector<'a> {
 
     /// Causes and repairs one fault. Returns whether the cluster has healed. An error means that a node misbehaved.
     async fn inject_and_repair(&mut self, step: &FaultStep, mut fault: FaultEvent) -> Result<bool> {
+        // The fault is recorded again each time it gains a timestamp.
         self.recorder.record(HistoryEvent::Fault(fault.clone()));
         self.apply(step, &fault).await.with_context(|| fault.description.clone())?;
         fault.applied_ns = Some(self.recorder.now_ns());
@@ -93,6 +95,7 @@ impl<'a> Injector<'a> {
         self.recorder.record(HistoryEvent::Fault(fault.clone()));
         self.repair(step, &fault).await.with_context(|| format!("after {}", fault.description))?;
 
+        // Wait until the members report no problems, and then compare their states.
         let deadline_ns = ended_ns + HEAL_BOUND_NS;
         while self.recorder.now_ns() <= deadline_ns {
             self.ensure_running()?;
@@ -110,6 +113,7 @@ impl<'a> Injector<'a> {
     }
 
     async fn apply(&mut self, step: &FaultStep, fault: &FaultEvent) -> Result<()> {
+        // Clock and disk faults are injected by a library that is preloaded into the nodes.
         if let Some(preload) = self.testbed.preload() {
             preload.shift_clock(self.roles().order(step)[0], step.clock_jump_s)?;
             if fault.sync_ms > 0 {
@@ -133,9 +137,12 @@ impl<'a> Injector<'a> {
             FaultAction::Pause { .. } => {
                 fault.down.iter().try_for_each(|node| cluster.node(*node).pause())?
             }
-            FaultAction::Sigterm { .. } => self.stop(&fault.down, false).await?,
+            FaultAction::Sigterm { .. } => self.stop(&fault.down, /* one_by_one */ false).await?,
             FaultAction::ScaleIn { one_by_one, .. } => self.stop(&fault.removed, one_by_one).await?,
-            FaultAction::Join => self.add(fault.added.len(), false, false).await?,
+            FaultAction::Join => {
+                let (non_voting, one_by_one) = (false, false);
+                self.add(fault.added.len(), non_voting, one_by_one).await?
+            }
             FaultAction::ScaleOut { non_voting, one_by_one } => {
                 self.add(fault.added.len(), non_voting, one_by_one).await?
             }
@@ -170,6 +177,7 @@ impl<'a> Injector<'a> {
     /// Restores and cuts the links repeatedly if the fault is `Flapping`. Never returns.
     async fn flap(&self, step: &FaultStep, fault: &FaultEvent) {
         let FaultAction::Flapping { period_ms } = step.action else { return std::future::pending().await };
+        // Cutting the empty list restores all links.
         for links in [&[][..], &fault.cut].into_iter().cycle() {
             sleep(Duration::from_millis(period_ms)).await;
             self.testbed.cluster.network().cut(links);
@@ -189,13 +197,13 @@ impl<'a> Injector<'a> {
             FaultAction::Kill { .. } | FaultAction::Sigterm { .. } => {
                 for node in &fault.down {
                     let ports = cluster.node(*node).ports();
-                    cluster.start_again(*node, ports, None).await?;
+                    cluster.start_again(*node, ports, /* join */ None).await?;
                 }
                 for node in &fault.down {
                     cluster.node(*node).ready(START_LIMIT).await?;
                 }
             }
-            // Non-voting nodes must have removed themselves.
+            // Non-voting nodes are expected to remove themselves when they stop, so only others are removed here.
             FaultAction::ScaleIn { non_voting: false, .. } => self.remove(fault).await?,
             _ => {}
         }
@@ -283,7 +291,7 @@ impl<'a> Injector<'a> {
     }
 
     /// Whether all nodes agree on the leader, and the largest possible odd number of them votes.
-    fn are_votes_in_place(&self, history: &RunHistory) -> bool {
+    fn are_voters_settled(&self, history: &RunHistory) -> bool {
         let possible = (self.members.len() - self.non_voting.len()).min(DEFAULT_VOTERS_MAX);
         let voters = possible - usize::from(possible.is_multiple_of(2));
         let views = history.views_at(&self.members, u64::MAX);

@@ -1,5 +1,5 @@
 //! `starling-chaos run`: starts a cluster, sends traffic, causes random faults from a seed, and writes a
-//! report. The traffic, the checks and the page come from `starling-jepsen`.
+//! report. The traffic, the checks and the report's HTML page come from `starling-jepsen`.
 
 mod effects;
 mod extras;
@@ -166,7 +166,7 @@ pub async fn run(
     Ok(check_report)
 }
 
-/// The kinds of faults to choose from. One that is impossible is refused by name.
+/// The kinds of faults to choose from. If a wanted kind cannot be caused in this setup, the error names it.
 fn kinds(options: &Options, shared_files: &SharedFiles) -> Result<Vec<FaultKind>> {
     let has_ring = options.nodes >= 4;
     ensure!(
@@ -181,6 +181,7 @@ fn kinds(options: &Options, shared_files: &SharedFiles) -> Result<Vec<FaultKind>
         }
     };
     let kinds: Vec<FaultKind> = FaultKind::value_variants().iter().copied().filter(is_wanted).collect();
+    // Disk and clock faults need a C library that is compiled here and preloaded into the nodes.
     let preloaded: Vec<String> =
         kinds.iter().filter(|kind| kind.needs_preload()).map(FaultKind::to_string).collect();
     if let Err(error) = &shared_files.preload

@@ -70,7 +70,7 @@ impl FaultKind {
         matches!(self, Self::SlowDisk | Self::HangingDisk | Self::Clock)
     }
 
-    /// Whether a lasting fault of this kind gives every check something to evaluate.
+    /// Whether a long fault of this kind gives every check something to evaluate.
     fn exercises_all_checks(self) -> bool {
         use FaultKind::{
             Bridge, BrokenLink, ClosedPort, Halves, HangingDisk, Isolation, Kill, OneWay, Pause, Sigterm,
@@ -216,7 +216,7 @@ impl Schedule {
             if kind != drawn {
                 deck.push_front(drawn);
             } else if kind == FaultKind::ScaleOut && plan.faults.contains(&FaultKind::ScaleIn) {
-                // At most one other fault hits the larger cluster.
+                // Move `ScaleIn` forward, so that at most one other fault hits the scaled-out cluster.
                 deck.retain(|other| *other != FaultKind::ScaleIn);
                 deck.insert(random.random_range(0..=deck.len().min(1)), FaultKind::ScaleIn);
             }
@@ -245,22 +245,24 @@ impl Schedule {
     }
 }
 
-/// Every kind comes once before any comes again.
+/// Returns a new deck of fault kinds in random order. If possible, the first deck of a run begins with a kind that
+/// exercises all checks.
 fn shuffled(
     plan: &ScheduleSpec,
     size: &ClusterSize,
-    is_first: bool,
+    is_first_deck: bool,
     random: &mut StdRng,
 ) -> VecDeque<FaultKind> {
     let mut kinds = plan.faults.clone();
-    // A deck can start this many nodes: a join and a scale-out, and each again as a prerequisite.
+    // Membership changes are left out if the addresses could run out. One deck can cause two joins and two
+    // scale-outs: each once when it is drawn, and once as the prerequisite of another kind.
     if size.started + 2 * (SCALE_STEP + 1) > STARTED_NODES_MAX {
         kinds.retain(|kind| {
             !matches!(kind, FaultKind::Join | FaultKind::Leave | FaultKind::ScaleOut | FaultKind::ScaleIn)
         });
     }
     kinds.shuffle(random);
-    if let Some(position) = kinds.iter().position(|kind| is_first && kind.exercises_all_checks()) {
+    if let Some(position) = kinds.iter().position(|kind| is_first_deck && kind.exercises_all_checks()) {
         kinds.swap(0, position);
     }
     kinds.into()

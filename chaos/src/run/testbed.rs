@@ -1,4 +1,5 @@
-//! The cluster of a run: its nodes behind proxies, with the preloaded library, TLS, and logs in the report.
+//! The cluster of a run: nodes that run behind proxies, optionally use TLS, and write their logs into the report
+//! folder. A library that is preloaded into each node injects disk and clock faults.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -65,7 +66,7 @@ impl Testbed {
             testbed.cluster.node(node).ready(START_LIMIT).await?;
         }
         if tls {
-            let server = testbed.address(0, true)?;
+            let server = testbed.address(0, /* is_tls */ true)?;
             let mut login = starling(paths);
             login.env("STARLING_SECRET_FILE", &secret).env("XDG_CONFIG_HOME", &folder);
             output(login.arg("login").arg(server.to_string())).await?;
@@ -108,7 +109,7 @@ impl Testbed {
     pub(super) async fn sample(&self, model: &str, input: &Path) -> Result<String> {
         let mut command = starling(self.cluster.site());
         command.env("XDG_CONFIG_HOME", self.shared_files.folder.path());
-        command.arg("--server").arg(self.address(0, false)?.to_string());
+        command.arg("--server").arg(self.address(0, /* is_tls */ false)?.to_string());
         output(command.args(["model", "golden", model, "--input"]).arg(input)).await
     }
 }

@@ -72,10 +72,11 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
         oncall.received()
     );
 
+    // Make the model fail, and kill the leader while the alert is pending.
     let failing_load = Load::start(&cluster.targets(), digits::read(&paths.models)?, LIGHT_LOAD, "ill");
     wait_for_alert_state(&mut cluster, "pending", FIRES_WITHIN).await?;
     let started = Instant::now();
-    let first = kill_the_leader(&mut cluster).await?;
+    let first_leader = kill_the_leader(&mut cluster).await?;
     wait::until("the notification that the alert fires", FIRES_WITHIN, || async {
         ensure!(!oncall.received().is_empty() && !manager_receiver.received().is_empty(), "nobody was");
         Ok(())
@@ -85,21 +86,23 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
         "from pending to the first notification, with the leader killed",
         format!("{:.1} s", started.elapsed().as_secs_f64()),
     );
-    restart_and_settle(&mut cluster, first).await?;
-    let second = kill_the_leader(&mut cluster).await?;
+    restart_and_settle(&mut cluster, first_leader).await?;
+    // Kill the leader while the alert fires. Its successor must not notify again.
+    let second_leader = kill_the_leader(&mut cluster).await?;
     tokio::time::sleep(OBSERVATION_TIME).await;
     report.check(
         "notifications from the next leader",
         oncall.received().len().saturating_sub(1).to_string(),
         oncall.received().len() == 1,
     );
-    restart_and_settle(&mut cluster, second).await?;
+    restart_and_settle(&mut cluster, second_leader).await?;
+    // Let the model recover, so that the alert is resolved.
     failing_load.stop().await?;
 
     let healthy_load = Load::start(&cluster.targets(), vec![Digit::black()], LIGHT_LOAD, "well again");
     wait::until("the notification that the alert is resolved", RESOLVES_WITHIN, || async {
-        let is_over = |received: Vec<Value>| received.len() > 1;
-        ensure!(is_over(oncall.received()) && is_over(manager_receiver.received()), "nobody was");
+        let has_two = |received: Vec<Value>| received.len() > 1;
+        ensure!(has_two(oncall.received()) && has_two(manager_receiver.received()), "nobody was");
         Ok(())
     })
     .await?;

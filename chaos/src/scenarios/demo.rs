@@ -51,20 +51,20 @@ pub async fn run(paths: &TestPaths, options: DemoOptions) -> Result<ChaosReport>
     wait_for_responses(&load, 450).await?;
     load.pause(STEADY_PAUSE);
     load.phase("push v2");
-    println!("{}", per_node(&load.ledger()?, &cluster.names()));
+    println!("{}", per_node_table(&load.ledger()?, &cluster.names()));
 
     println!("Pushing version 2 and moving the route to it");
     move_route(&mut cluster, &load).await?;
     let leader = drain_and_undrain(&mut cluster, &load, &mut report).await?;
-    kill_and_return(&mut cluster, &load, leader, &mut report).await?;
+    kill_and_restart(&mut cluster, &load, leader, &mut report).await?;
     restart_one_by_one(&mut cluster, &load, &mut report).await?;
 
     println!("Stopping the traffic and comparing the nodes' states");
     let ledger = load.stop().await?;
-    println!("{}", per_node(&ledger, &cluster.names()));
-    versions_served(&ledger, &mut report);
+    println!("{}", per_node_table(&ledger, &cluster.names()));
+    check_versions_served(&ledger, &mut report);
     report.traffic(&ledger, &cluster.names(), |kind| {
-        // Until the killed node is back, requests that were in progress on it may also have broken off.
+        // Retries are expected after refused connections, and for requests that the kill of the leader broke off.
         only_refused(kind)
             || (kind.phase == "kill the leader" && kind.node == leader && kind.cause == Cause::Broken)
     });
@@ -123,7 +123,7 @@ async fn drain_and_undrain(
     cluster.leader(FAILOVER_LIMIT).await
 }
 
-async fn kill_and_return(
+async fn kill_and_restart(
     cluster: &mut TestCluster,
     load: &Load,
     leader: usize,
@@ -160,8 +160,8 @@ async fn restart_one_by_one(cluster: &mut TestCluster, load: &Load, report: &mut
         let stopped_at = Instant::now();
         cluster.node(index).send_sigterm()?;
         if leader == index {
-            let without = time_without_leader(cluster, &others, id, stopped_at).await?;
-            report.info("stop of a leader until another leads", milliseconds(without));
+            let leaderless = time_without_leader(cluster, &others, id, stopped_at).await?;
+            report.info("stop of a leader until another leads", milliseconds(leaderless));
         }
         let ended = cluster.node(index).ended(STOP_LIMIT).await?;
         let name = cluster.names()[index].clone();
@@ -173,8 +173,8 @@ async fn restart_one_by_one(cluster: &mut TestCluster, load: &Load, report: &mut
     wait_for_responses(load, 100).await
 }
 
-fn versions_served(ledger: &LoadStats, report: &mut ChaosReport) {
-    for (version, expected) in [("v1", 0.80..0.95), ("v2", 0.95..1.0)] {
+fn check_versions_served(ledger: &LoadStats, report: &mut ChaosReport) {
+    for (version, expected_accuracy) in [("v1", 0.80..0.95), ("v2", 0.95..1.0)] {
         let mut count = 0;
         let mut correct = 0;
         for ((_, served), sum) in &ledger.served {
@@ -187,15 +187,16 @@ fn versions_served(ledger: &LoadStats, report: &mut ChaosReport) {
         report.check(
             format!("served by {version}"),
             format!("{count}, {:.1} % correct", accuracy * 100.0),
-            expected.contains(&accuracy),
+            expected_accuracy.contains(&accuracy),
         );
     }
-    let late = ledger.served_in("v2", "v1").count;
+    let (phase, old_version) = ("v2", "v1");
+    let late = ledger.served_in(phase, old_version).count;
     report.check("served by v1 once the route had moved", late.to_string(), late == 0);
 }
 
 /// Accuracy, rate and latencies for the clients of each node, by phase.
-fn per_node(ledger: &LoadStats, names: &[String]) -> String {
+fn per_node_table(ledger: &LoadStats, names: &[String]) -> String {
     let mut table = Table::new();
     table.load_style(UTF8_FULL_CONDENSED).set_header([
         "phase",

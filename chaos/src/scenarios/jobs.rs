@@ -24,10 +24,10 @@ use crate::wait;
 
 const FILES: u64 = 24;
 const ROWS_PER_FILE: u64 = 4_000;
-/// Amount of work for each row, which determines how long the model takes. The model runs the rows one by
+/// Loop iterations for each row, which determine how long the model takes. The model runs the rows one by
 /// one.
 const TRIPS: u64 = 10;
-/// Longest time in which no part of the run is finished.
+/// The scenario fails if the job finishes no part of its input for this long.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(400);
 
 /// Runs the scenario. `seed` determines the order of the faults.
@@ -37,14 +37,14 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let job = TestJob::prepare()?;
     let config = ClusterConfig::patient().with_partitions().arg("--job-places", job.location());
     let mut cluster = TestCluster::start(paths, config, 3).await?;
-    // A second run would append its rows.
+    // In append mode, an unwanted second run of the job would show up as duplicate rows.
     job.declare(&mut cluster, "append").await?;
     let mut runs = request_everywhere(&cluster).await?;
     let started = Instant::now();
 
     let mut faults = JobFault::ALL.to_vec();
     faults.shuffle(&mut random);
-    let mut done = Vec::new();
+    let mut injected = Vec::new();
     for fault in faults {
         tokio::time::sleep(Duration::from_millis(random.random_range(2_000..6_000))).await;
         let (state, _) = progress(&mut cluster).await?;
@@ -53,10 +53,10 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
         }
         tracing::info!(?fault, "fault");
         inject(&mut cluster, fault, &mut random).await?;
-        done.push(format!("{fault:?}"));
+        injected.push(format!("{fault:?}"));
         runs.extend(request_everywhere(&cluster).await?);
     }
-    report.info("what happened", done.join(", "));
+    report.info("what happened", injected.join(", "));
     job.finish(&mut cluster, &mut report).await?;
     runs.extend(request_everywhere(&cluster).await?);
     report.check("runs that the repeated request has named", runs.len().to_string(), runs.len() == 1);
@@ -70,7 +70,8 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     Ok(report)
 }
 
-/// Sends the same request to all nodes at once, as retried tasks of an orchestrator do. Returns the ids of the runs.
+/// Asks all nodes at once to run the job with the same `--run-id`, as retried tasks of an orchestrator do. Returns the
+/// distinct ids in their answers, of which there should be one.
 async fn request_everywhere(cluster: &TestCluster) -> Result<BTreeSet<String>> {
     let request = async |server: &str| {
         let args = [
@@ -110,7 +111,7 @@ impl TestJob {
         Ok(Self { lake })
     }
 
-    /// The value of `--job-places` that the nodes need.
+    /// The value of `--job-places` that allows the nodes to use the job's folder.
     pub(crate) fn location(&self) -> String {
         self.lake.path().display().to_string()
     }

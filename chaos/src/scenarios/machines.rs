@@ -55,9 +55,9 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
             return Ok(report);
         }
     }
-    let kept = cluster.admin()?.versions(MODEL).await?;
+    let versions = cluster.admin()?.versions(MODEL).await?;
     let lost: Vec<&String> =
-        writes.labels.iter().filter(|label| !kept.iter().any(|version| version.label == **label)).collect();
+        writes.labels.iter().filter(|label| !versions.iter().any(|version| version.label == **label)).collect();
     report.check("acknowledged writes", format!("{}, lost: {lost:?}", writes.labels.len()), lost.is_empty());
     check_digests_equal(&mut cluster, &mut report).await?;
     Ok(report)
@@ -137,7 +137,7 @@ async fn inject_and_recover(
         Fault::OtherAddress => {
             cluster.node(victim).terminate(STOP_LIMIT).await?;
             let ports = cluster.free_ports(victim)?;
-            cluster.start_again(victim, ports, None).await?;
+            cluster.start_again(victim, ports, /* join */ None).await?;
             cluster.node(victim).ready(START_LIMIT).await?;
         }
     }
@@ -145,7 +145,7 @@ async fn inject_and_recover(
     writes.push_versions(cluster, 1).await
 }
 
-/// Waits until all running nodes are members, have the same log and are reachable, and there are no other
+/// Waits until all running nodes are members, have the same Raft log and are reachable, and there are no other
 /// members.
 async fn all_alive(cluster: &mut TestCluster) -> Result<()> {
     cluster.settled(SETTLE_LIMIT).await?;

@@ -118,7 +118,7 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
         println!("{}", describe_events(&outcome));
         check(&mut cluster, &outcome, &mut report).await?;
         outcomes.push(outcome);
-        // The A/B test and the bandit start with the weaker model.
+        // The A/B test and the bandit start with the weaker model, v1, so the earlier promotion of v2 is undone.
         if rollout_case.name == "digits-canary" {
             starling(&mut cluster, &["rollout", "undo", "digits-blue-green"]).await?;
         }
@@ -136,6 +136,7 @@ pub async fn run(paths: &TestPaths) -> Result<ChaosReport> {
     let killed: Vec<(&str, usize)> =
         outcomes.iter().map(|outcome| (outcome.rollout_case.strategy, outcome.killed)).collect();
     report.traffic(&ledger, &cluster.names(), |kind| {
+        // Retries are expected after refused connections, and for requests that the kill of a leader broke off.
         only_refused(kind)
             || (killed.contains(&(kind.phase.as_str(), kind.node)) && kind.cause == Cause::Broken)
     });
@@ -158,11 +159,11 @@ async fn run_one(
     wait_for_responses(load, 50).await?;
 
     let killed = cluster.leader(FAILOVER_LIMIT).await?;
-    let gone = cluster.node(killed).node_id().context("a leader without an id")?;
+    let killed_id = cluster.node(killed).node_id().context("a leader without an id")?;
     let killed_at = Instant::now();
     cluster.node(killed).kill().await?;
     let others = cluster.running();
-    let leaderless = time_without_leader(cluster, &others, gone, killed_at).await?;
+    let leaderless = time_without_leader(cluster, &others, killed_id, killed_at).await?;
     cluster.restart(killed).await?;
 
     let observed_events = wait_until_finished(cluster, rollout_case.name, ROLLOUT_LIMIT).await?;

@@ -75,12 +75,13 @@ impl TestStream {
         Ok(Self { broker: Broker::start(paths)?, writing: None })
     }
 
-    /// The value of `--job-places` that the nodes need.
+    /// The value of `--job-places` that allows the nodes to use the broker.
     pub(crate) fn location(&self) -> String {
         format!("kafka://{}", self.broker.address())
     }
 
-    /// `index` is that of the broker in the cluster's network.
+    /// Creates the topics, and starts the stream and the writer. The cluster's simulated network treats the broker as
+    /// the node with this `index`.
     pub(crate) async fn start(&mut self, cluster: &mut TestCluster, index: usize) -> Result<()> {
         let broker = &self.broker;
         let brokers = self.location();
@@ -126,11 +127,11 @@ impl TestStream {
         let rows = sent_numbers(Kind::Row);
         let deletions = sent_numbers(Kind::Deletion);
         let invalid = sent_numbers(Kind::Invalid);
-        let enough = rows.len() + deletions.len();
-        let dead = invalid.len();
+        let expected_answers = rows.len() + deletions.len();
+        let expected_dead_letters = invalid.len();
         let (read, dead_letters) = tokio::task::spawn_blocking(move || {
-            let read = broker.read("scores", enough, ANSWERED_WITHIN);
-            let dead_letters = broker.read(DEAD_LETTERS, dead, ANSWERED_WITHIN);
+            let read = broker.read("scores", expected_answers, ANSWERED_WITHIN);
+            let dead_letters = broker.read(DEAD_LETTERS, expected_dead_letters, ANSWERED_WITHIN);
             (read, dead_letters)
         })
         .await?;
@@ -148,9 +149,10 @@ impl TestStream {
             format!("{} of {}", read_keys.len(), sent_keys.len()),
             sent_keys == read_keys,
         );
-        let mut dead = dead_letters?.iter().map(|(_, value)| id(value)).collect::<Result<Vec<_>>>()?;
-        dead.sort_unstable();
-        report.check("dead letters", format!("{} of {}", dead.len(), invalid.len()), dead == invalid);
+        let mut dead_letter_ids = dead_letters?.iter().map(|(_, value)| id(value)).collect::<Result<Vec<_>>>()?;
+        dead_letter_ids.sort_unstable();
+        let counts = format!("{} of {}", dead_letter_ids.len(), invalid.len());
+        report.check("dead letters", counts, dead_letter_ids == invalid);
         Ok(())
     }
 }

@@ -1,11 +1,12 @@
 //! Check (a): the reads and writes of each route could have run one at a time, each between its call and its
 //! return.
 //!
-//! In general this takes an exponential search. Here every result names an epoch, which is a log index, so
-//! sorting by epoch gives the order of the route's states. What remains is to find the write that made each
+//! In general this takes an exponential search. Here every result names an epoch, the Raft log index of the route's
+//! last change, so sorting by epoch gives the order of its states. What remains is to find the write that made each
 //! state, and a time at which the state began.
 //!
-//! Older files do not name the epoch that refused a conditional write. Such a refusal may be explained by an
+//! A conditional write (`Call::WriteAt`) is refused unless the route has the epoch that the write expects. Older
+//! history files do not record which epoch the route had instead. Such a refusal may be explained by an
 //! unanswered write that no client saw, and the check lets one such write explain several refusals. It may
 //! then miss a violation, but it never reports a false one.
 
@@ -59,7 +60,7 @@ struct State<'a> {
     value: Option<u32>,
     /// The acknowledged write that made it.
     write: Option<&'a Operation>,
-    /// The state was still in force at this time: the latest call that found it.
+    /// Start of the latest call that observed this state. The state cannot have ended before this time.
     lasted_until_ns: u64,
     /// The state began at this time or later.
     earliest_ns: u64,
@@ -176,7 +177,8 @@ fn find_writes<'a>(
                 && state.value.is_none_or(|value| Some(value) == written_value(write))
                 && may_follow(write, previous_epoch, state.epoch)
         };
-        // A conditional write fits no other state, and a late write fits fewer than an early one.
+        // Use the write that other states need least. A conditional write fits no other state, and a late write fits
+        // fewer states than an early one.
         let candidates = unused.iter().enumerate().filter(|(_, write)| fits(write));
         let chosen = candidates.max_by_key(|(_, write)| (expected_epoch(write).is_some(), write.called_ns));
         let Some((chosen, _)) = chosen else {
@@ -189,7 +191,7 @@ fn find_writes<'a>(
     Ok(unused)
 }
 
-/// Begins each state as early as possible, and checks that this is early enough.
+/// Computes the earliest time at which each state can have begun, and checks that it is not after `latest_ns`.
 fn order_in_time(states: &mut [State<'_>]) -> Result<(), Violation> {
     for index in 1..states.len() {
         let State { epoch, lasted_until_ns, earliest_ns, .. } = states[index - 1];
@@ -218,6 +220,7 @@ fn check_neighbours(states: &[State<'_>], unused: &[&Operation]) -> Result<(), V
             let what = format!("a write that expected epoch {expected} succeeded at epoch {}", before.epoch);
             return violation(write.called_ns, what);
         }
+        // Writing the same value makes no new epoch, unless an unseen write changed the value in between.
         if before.value == state.value && unseen_write_ns(before, Some(state), unused) > state.latest_ns {
             let what = format!("epoch {} was written although the value did not change", state.epoch);
             return violation(write.called_ns, what);
@@ -226,7 +229,9 @@ fn check_neighbours(states: &[State<'_>], unused: &[&Operation]) -> Result<(), V
     Ok(())
 }
 
-/// A refusal must have happened before the expected state began, or after it ended. Moving the beginning of a
+/// Checks the refused conditional writes whose results name no epoch.
+///
+/// Each must have been refused before the expected state began, or after it ended. Moving the beginning of a
 /// state also moves the end of the one before it, so the states are taken from last to first.
 fn check_refusals_without_epoch(
     states: &mut [State<'_>],
@@ -244,9 +249,11 @@ fn check_refusals_without_epoch(
         let next = states.get(index + 1);
         let unseen_ns =
             unseen_write_ns(state, next, unused).max(state.earliest_ns).max(state.lasted_until_ns);
-        if next.map_or(u64::MAX, |next| next.earliest_ns).min(unseen_ns) <= returned_ns(refusal) {
+        let earliest_end_ns = next.map_or(u64::MAX, |next| next.earliest_ns).min(unseen_ns);
+        if earliest_end_ns <= returned_ns(refusal) {
             continue;
         }
+        // The state cannot have ended in time, so it must have begun after the refused write was called.
         if index == 0 || refusal.called_ns > state.latest_ns {
             let what = format!("a write that expected epoch {expected} was refused while the route had it");
             return violation(refusal.called_ns, what);
@@ -256,7 +263,8 @@ fn check_refusals_without_epoch(
     Ok(())
 }
 
-/// A write that changed nothing must have found its value. Its answer names no epoch.
+/// If an unconditional write changed nothing, the route must have had that value already. The answer names no epoch,
+/// so any state during the call can explain it.
 fn check_unchanged(
     states: &[State<'_>],
     operations: &[&Operation],
@@ -285,6 +293,7 @@ fn check_unchanged(
 
 /// The earliest time at which an unanswered write that no client saw may have ended a state, or `u64::MAX`.
 fn unseen_write_ns(state: &State<'_>, next: Option<&State<'_>>, unused: &[&Operation]) -> u64 {
+    // If a conditional write made the next state, no other write can have come in between.
     if next.and_then(|next| next.write).and_then(expected_epoch).is_some() {
         return u64::MAX;
     }

@@ -52,7 +52,7 @@ impl fmt::Display for Violation {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckResult {
-    /// The guarantee, with its letter.
+    /// The guarantee, after the letter that identifies it, as in "(a) Writes and reads are linearizable".
     pub title: &'static str,
     pub outcome: CheckOutcome,
     /// A summary of the check's coverage, or the reason why it was not evaluated.
@@ -97,10 +97,11 @@ impl Conclusion {
 
 #[derive(Debug, Clone)]
 pub struct CheckReport {
-    /// The checks (a) to (e).
+    /// The checks (a) to (e): linearizability, predictions, progress, status and healing.
     required: [CheckResult; 5],
-    /// The checks (f) and (g), if the history has something for them.
+    /// The checks (f) and (g), exactly-once processing and conservation, if the history has events for them.
     optional: Vec<CheckResult>,
+    /// Whether the history lists the faults.
     has_schedule: bool,
     is_cut_short: bool,
 }
@@ -125,6 +126,7 @@ impl CheckReport {
     }
 
     pub fn conclusion(&self) -> Conclusion {
+        let linearizability = &self.required[0];
         let has = |outcome| self.verdicts().any(|verdict| verdict.outcome == outcome);
         if has(CheckOutcome::Failed) {
             Conclusion::Failed
@@ -132,7 +134,7 @@ impl CheckReport {
             Conclusion::Inconclusive
         } else if self.has_schedule {
             Conclusion::Passed
-        } else if self.required[0].outcome == CheckOutcome::Passed {
+        } else if linearizability.outcome == CheckOutcome::Passed {
             Conclusion::PassedInPart
         } else {
             Conclusion::Inconclusive

@@ -13,14 +13,16 @@ const TITLE: &str = "(c) A connected majority makes progress during a fault";
 pub const WRITE_BOUND_NS: u64 = 20 * SECOND_NS;
 /// A deploy must begin and finish within this time after a fault began.
 pub const DEPLOY_BOUND_NS: u64 = 45 * SECOND_NS;
-/// A busy machine causes an election now and then, and a split vote takes a second term.
+/// Number of new Raft terms that are tolerated during a network delay. A busy machine causes an election now and then,
+/// and a split vote takes a second term.
 const TERMS_UNDER_DELAY_MAX: u64 = 2;
-/// No cluster has more voters, even while they change.
+/// No cluster has more voters than this, even during a membership change.
 const VOTERS_MAX: usize = 14;
 
 pub(super) fn check(history: &RunHistory) -> CheckResult {
     if !history.has_schedule() {
-        return CheckResult::new(TITLE, false, UNKNOWN_FAULTS.to_owned(), Vec::new());
+        let is_evaluated = false;
+        return CheckResult::new(TITLE, is_evaluated, UNKNOWN_FAULTS.to_owned(), Vec::new());
     }
     let mut evaluated = 0;
     let mut violations = Vec::new();
@@ -32,7 +34,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         }
         let has_deployed = has_deployed(history, fault);
         evaluated += usize::from(has_deployed || lasted_ns >= DEPLOY_BOUND_NS);
-        let stalled = (!has_deployed && lasted_ns >= DEPLOY_BOUND_NS).then(|| {
+        let stalled_deploy = (!has_deployed && lasted_ns >= DEPLOY_BOUND_NS).then(|| {
             let last = history.deploys.iter().rfind(|deploy| deploy.started_ns < until_ns);
             let last =
                 last.map(|deploy| format!(" (the last one was {})", deploy.version)).unwrap_or_default();
@@ -40,7 +42,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         });
         let problems = [
             stalled_writes(history, fault, from_ns, until_ns),
-            stalled,
+            stalled_deploy,
             excess_elections(history, fault, from_ns, until_ns),
         ];
         violations.extend(
@@ -61,7 +63,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
 pub fn leaves_a_majority(history: &RunHistory, fault: &FaultEvent) -> bool {
     let voting =
         fault.members.iter().filter(|node| fault.is_working(**node) && !fault.non_voting.contains(node));
-    // Nodes that get SIGTERM must pass their votes on to those that stay.
+    // Nodes that get SIGTERM must hand their role as voters to those that stay, so any three eligible nodes suffice.
     if fault.is_graceful && voting.count() >= 3 {
         return true;
     }

@@ -22,11 +22,12 @@ const CHART_HEIGHT: f64 = 64.0;
 const CHARACTER_WIDTH: f64 = 6.0;
 /// Maximum number of points of a chart.
 const BUCKETS_MAX: u64 = 150;
+/// Maximum number of violations that are drawn for one check.
 const MARKS_MAX: usize = 500;
 /// Label of the only chart with a logarithmic scale.
 const LATENCY: &str = "Latency (ms, log)";
 
-/// A line of a chart. A bucket without data has no value.
+/// A line of a chart. It has one value for each bucket (time interval), or `None` if the bucket has no data.
 struct Series {
     name: &'static str,
     colour: &'static str,
@@ -152,6 +153,7 @@ impl Timeline<'_> {
         }
     }
 
+    /// Draws the row of a node: its Raft role, the faults that hit it, and below them the status that it reported.
     fn node(&self, node: usize) -> Markup {
         let history = self.history;
         let views: Vec<&LeaderView> = history.views.iter().filter(|view| view.node == node).collect();
@@ -164,6 +166,7 @@ impl Timeline<'_> {
             (false, true) => "warn",
             (false, false) => "muted",
         };
+        // Consecutive statuses of the same colour are drawn as one bar.
         let runs: Vec<&[&StatusEvent]> =
             statuses.chunk_by(|left, right| colour(left) == colour(right)).collect();
         html! {
@@ -179,7 +182,7 @@ impl Timeline<'_> {
             @for fault in history.faults.iter().filter(|fault| fault.touched.contains(&node)) {
                 @if !fault.added.contains(&node) {
                     @let span_ns = (fault.started_ns, fault.ended_ns.unwrap_or(self.end_ns).min(gone_ns));
-                    // A stopped node reports no change, so its last role is covered completely.
+                    // A stopped node reports no change, so the fault's bar must hide its outdated role.
                     @let height = if fault.is_running(node) { 4.0 } else { 11.0 };
                     (self.bar("bad", span_ns, (3.0, height), &fault.description))
                 }
@@ -245,6 +248,7 @@ impl Timeline<'_> {
         let scale = |value: f64| if is_logarithmic { value.ln_1p() } else { value };
         let path = |line: &Series| {
             let mut path = String::new();
+            // In an SVG path, `M` starts a line and `L` continues it. A missing value leaves a gap.
             let mut command = 'M';
             for (index, value) in (0_u64..).zip(&line.values) {
                 if let Some(value) = value {

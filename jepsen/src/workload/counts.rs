@@ -24,8 +24,8 @@ use crate::event::{CountReading, CountedRequest, HistoryEvent, RequestOutcome};
 const PAUSE_MAX: Duration = Duration::from_millis(600);
 const FAILING_SHARE: f64 = 0.25;
 const READ_PAUSE: Duration = Duration::from_secs(2);
-/// The last requests are counted after a report interval, unless the machine is busy.
-const REPORTED_WITHIN: Duration = Duration::from_secs(3);
+/// Nodes report their counts periodically, so the counts are taken as final once they have not changed for this long.
+const STABLE_FOR: Duration = Duration::from_secs(3);
 const READ_LIMIT: Duration = Duration::from_secs(30);
 const SOURCES: [&str; 3] = ["stage", "route", "alert"];
 
@@ -82,7 +82,7 @@ pub(super) async fn send_request(shared: Arc<Shared>, node: Arc<TargetNode>) {
 /// Reads the counts repeatedly, which must not change them.
 pub(super) async fn watch(shared: Arc<Shared>) {
     for source in SOURCES.iter().cycle() {
-        if let Ok((requests, errors)) = read(&shared, source, false).await {
+        if let Ok((requests, errors)) = read(&shared, source, /* is_idle */ false).await {
             let at_ns = shared.recorder.now_ns();
             let source = (*source).to_owned();
             shared.recorder.record(HistoryEvent::Count(CountReading {
@@ -102,8 +102,8 @@ pub(super) async fn read_at_end(shared: &Shared) {
     let settle = async {
         let mut changed_at = Instant::now();
         let mut last_counted = None;
-        while changed_at.elapsed() < REPORTED_WITHIN {
-            let counted = Some(read(shared, "route", false).await?);
+        while changed_at.elapsed() < STABLE_FOR {
+            let counted = Some(read(shared, "route", /* is_idle */ false).await?);
             if counted != last_counted {
                 changed_at = Instant::now();
                 last_counted = counted;
@@ -112,7 +112,7 @@ pub(super) async fn read_at_end(shared: &Shared) {
         }
         Ok(())
     };
-    // A failure shows in the readings below.
+    // An error is ignored here, since the reads below record theirs in the history.
     let _ = shared.nodes.within(READ_LIMIT, "waiting for the counts", settle).await;
     for source in SOURCES {
         let reading =
@@ -151,8 +151,10 @@ async fn read(shared: &Shared, source: &str, is_idle: bool) -> Result<(u64, Opti
             .map(|cell| (cell.requests, cell.errors))
             .collect(),
         _ => {
-            let (requests, _) = test_alert(shared, 0.5).await?;
-            // Halves the range in which the number of errors is.
+            // The source is "alert". Its request count does not depend on the threshold.
+            let any_threshold = 0.5;
+            let (requests, _) = test_alert(shared, any_threshold).await?;
+            // Each step sets the threshold so that the alert fires only if there are more than `middle` errors.
             let mut least = 0;
             let mut most = if is_idle { requests } else { 0 };
             while least < most {
@@ -174,7 +176,7 @@ async fn test_alert(shared: &Shared, above: f64) -> Result<(u64, bool)> {
     let when = json!({ "signal": "errorRatio", "above": format!("{:.6}%", above * 100.0), "over": "3d", "minRequests": 1 });
     let alert = json!({ "apiVersion": "starling/v1", "kind": "Alert", "metadata": { "name": "counted" }, "spec": { "when": when } });
     let test = |service, request| async move { ResourcesClient::new(service).test_alert(request).await };
-    // An earlier release waits until its nodes have counted the window.
+    // The time limit is longer because earlier releases answer only once their nodes have counted the alert's window.
     let tested =
         shared.nodes.call_any(CALL_LIMIT * 4, TestAlertRequest { document: alert.to_string() }, test).await?;
     let about = format!("model {}", model_name(shared));
@@ -183,6 +185,7 @@ async fn test_alert(shared: &Shared, above: f64) -> Result<(u64, bool)> {
         .into_iter()
         .find(|reading| reading.about == about)
         .context("the model is not listed")?;
+    // The count appears only in the text for users, after ", of ".
     let requests =
         reading.says.split_once(", of ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
     Ok((requests.unwrap_or(0), reading.holds == Some(true)))

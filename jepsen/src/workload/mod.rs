@@ -32,7 +32,7 @@ const ROLES: [ModelRole; 4] =
     [ModelRole::Everywhere, ModelRole::Deployed, ModelRole::OneReplica, ModelRole::Bandit];
 const PREPARE_LIMIT: Duration = Duration::from_mins(2);
 const CLEAN_UP_LIMIT: Duration = Duration::from_secs(30);
-/// Rewards that wait to be sent. Further predictions get none.
+/// Capacity of the queue of rewards to be sent. While it is full, predictions get no reward.
 const REWARDS_WAITING_MAX: usize = 4;
 
 pub struct WorkloadConfig {
@@ -46,7 +46,8 @@ pub struct WorkloadConfig {
     /// These clients begin their calls together, at this interval.
     pub round_interval: Duration,
     pub seed: u64,
-    /// Adds a model that fails a share of its requests, which would fire the alerts of a cluster that is in use.
+    /// Whether to check the cluster's request counts. This adds a model that fails a share of its requests, which
+    /// would fire the alerts of a cluster that is in use.
     pub counts_requests: bool,
 }
 
@@ -158,6 +159,7 @@ impl Workload {
         self.traffic = Some((request, rewards));
         self.others.spawn(predictions::send_rewards(Arc::clone(&self.shared), decisions));
         self.others.spawn(deploys::run(Arc::clone(&self.shared)));
+        // Reading the counts must not change them, so runs are made both with and without such reads.
         if self.shared.settings.counts_requests && self.shared.settings.seed.is_multiple_of(2) {
             self.others.spawn(counts::watch(Arc::clone(&self.shared)));
         }

@@ -76,8 +76,8 @@ impl TestModel {
         Ok(Self { bytes: bytes.into(), is_onnx: path.extension().is_some_and(|ending| ending == "onnx") })
     }
 
-    /// Each version of an ONNX file gets its own description, and so its own digest. Otherwise the nodes would
-    /// have the file already, and no deploy would copy it between them.
+    /// Splits the file for an upload. An ONNX file gets a unique `doc_string` appended, and so a new digest. Otherwise
+    /// the nodes would have the file already, and no deploy would copy it between them.
     fn chunks(&self) -> Vec<Bytes> {
         let mut chunks: Vec<Bytes> =
             self.bytes.chunks(CHUNK_BYTES).map(|chunk| self.bytes.slice_ref(chunk)).collect();
@@ -95,7 +95,8 @@ pub(super) async fn create(shared: &Shared) -> Result<String> {
         let model = shared.model_name(ModelRole::Everywhere);
         // The version `spare` is loaded and never routed, so no prediction may come from it.
         push_all(shared, &model, &["a", "b", "spare"]).await?;
-        record_route(shared, &model, 0, &["a", "b"]);
+        let from_epoch = 0;
+        record_route(shared, &model, from_epoch, &["a", "b"]);
         anyhow::Ok(())
     };
     let deployed = async { push_all(shared, &shared.model_name(ModelRole::Deployed), &["d0"]).await };
@@ -107,6 +108,7 @@ pub(super) async fn create(shared: &Shared) -> Result<String> {
     let one_replica = async {
         let model = shared.model_name(ModelRole::OneReplica);
         // Placement can only be set for a model that exists, and by then all nodes load its first version.
+        // The traffic therefore goes to a second version, which is pushed after the placement is set.
         push(shared, &model, "first").await?;
         let request = SetPlacementRequest {
             model: model.clone(),

@@ -14,7 +14,8 @@ use crate::client::{NodeClient, Service, describe};
 
 /// Time limit of an administrative call.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(4);
-/// Each attempt gets more time than the one before, up to this multiple, in case the cluster is merely slow.
+/// Each attempt gets more time than the one before, in case the cluster is merely slow. The time grows up to this
+/// multiple of the first attempt's.
 const LIMIT_FACTOR_MAX: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -125,7 +126,8 @@ impl TargetNodes {
 }
 
 fn is_temporary(status: &Status) -> bool {
-    status.source().is_some()
+    let is_transport_error = status.source().is_some();
+    is_transport_error
         || matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled)
 }
 

@@ -22,7 +22,7 @@ use crate::operation::{Call, CallResult, Operation};
 /// before all others were used, and each state of a route identifies the write that made it.
 const VALUE_STEP: u64 = 618_031;
 
-/// A route whose traffic is split between two versions.
+/// A route whose traffic is split between two versions, used as a register. Its value is the first version's weight.
 pub(super) struct Register {
     model: String,
     versions: [String; 2],
@@ -74,11 +74,12 @@ impl Register {
         let list = |service| async move { AdminClient::new(service).list_routes(request).await };
         match node.client.call(CALL_LIMIT, list).await {
             Ok(listed) => listed.routes.first().map_or(CallResult::Unknown, |route| self.read_result(route)),
-            Err(status) => failure(&status).0,
+            Err(status) => classify_failure(&status).0,
         }
     }
 
-    /// Also returns the epoch that a refusal names. An `expected_epoch` of 0 is no condition.
+    /// Sets the value if the route is at `expected_epoch`, or unconditionally if that is 0. If the route is at another
+    /// epoch, that epoch is returned with the result.
     async fn write(&self, node: &TargetNode, value: u32, expected_epoch: u64) -> (CallResult, Option<u64>) {
         let weighted =
             |version: &String, weight_ppm| WeightedVersion { version: version.clone(), weight_ppm };
@@ -93,16 +94,17 @@ impl Register {
         match node.client.call(CALL_LIMIT, set).await {
             Ok(written) if written.changed => (CallResult::Written { epoch: written.log_index }, None),
             Ok(_) => (CallResult::Unchanged, None),
-            Err(status) => failure(&status),
+            Err(status) => classify_failure(&status),
         }
     }
 }
 
 /// Distinguishes a lost race from a call that had no effect, and from one that may have had one. For a lost race,
 /// also returns the epoch that the route had.
-fn failure(status: &Status) -> (CallResult, Option<u64>) {
+fn classify_failure(status: &Status) -> (CallResult, Option<u64>) {
     match status.code() {
-        // A write to a fenced route is also aborted if another one replaces it. That message names no epoch.
+        // `Aborted` does not always mean a wrong epoch. On a fenced route, which changes on all nodes atomically, a
+        // pending write is aborted if another one replaces it. The message then names no epoch.
         Code::Aborted => match found_epoch(status.message()) {
             Some(epoch) => (CallResult::OtherEpoch, Some(epoch)),
             None => (CallResult::Unknown, None),
@@ -153,7 +155,7 @@ pub(super) async fn run(
             let called_ns = shared.recorder.now_ns();
             let (answer, found_epoch) = match call {
                 Call::Read => (register.read(&node).await, None),
-                Call::Write { value } => register.write(&node, value, 0).await,
+                Call::Write { value } => register.write(&node, value, /* expected_epoch */ 0).await,
                 Call::WriteAt { epoch, value } => register.write(&node, value, epoch).await,
             };
             let now_ns = shared.recorder.now_ns();
@@ -185,9 +187,9 @@ mod tests {
     #[test]
     fn a_lost_race_is_a_refusal_with_an_epoch() {
         let lost = Status::aborted("the route of model 'm' is at epoch 31, not 17: somebody changed it");
-        assert_eq!(failure(&lost), (CallResult::OtherEpoch, Some(31)));
-        assert_eq!(failure(&Status::aborted("another change took its place")), (CallResult::Unknown, None));
-        assert_eq!(failure(&Status::unavailable("no quorum")), (CallResult::Unknown, None));
-        assert_eq!(failure(&Status::failed_precondition("not ready")), (CallResult::Refused, None));
+        assert_eq!(classify_failure(&lost), (CallResult::OtherEpoch, Some(31)));
+        assert_eq!(classify_failure(&Status::aborted("another change took its place")), (CallResult::Unknown, None));
+        assert_eq!(classify_failure(&Status::unavailable("no quorum")), (CallResult::Unknown, None));
+        assert_eq!(classify_failure(&Status::failed_precondition("not ready")), (CallResult::Refused, None));
     }
 }

@@ -90,7 +90,7 @@ pub struct Stored {
 }
 
 impl Stored {
-    /// Appends the parts of the next versions.
+    /// Appends the encoded fields that later schema versions have added. Each part raises the version by one.
     fn followed_by(mut self, parts: Vec<Vec<u8>>) -> Self {
         for mut part in parts {
             self.version += 1;
@@ -100,7 +100,7 @@ impl Stored {
     }
 }
 
-/// Converts a command to a stored value, for an envelope.
+/// Converts a command to a stored value, which the [`envelope`] module then wraps.
 pub fn store_command(command: &Command) -> Stored {
     command.store()
 }
@@ -176,7 +176,8 @@ pub fn known_types() -> Vec<(&'static str, u16, u16)> {
     kinds.into_iter().flat_map(with_kind).collect()
 }
 
-/// Stores a type in the encoding of another one.
+/// Stores the type `$live` in the encoding of the type `$form`. The first closure converts `&$live` for encoding, and
+/// the second converts a decoded `$form` back, which may fail.
 macro_rules! stored_as {
     ($live:ident as $form:ty, |$this:ident| $to:expr, |$frozen:pat_param| $from:expr) => {
         impl bincode::Encode for $live {
@@ -204,7 +205,7 @@ macro_rules! stored_as {
 use stored_as;
 
 /// Stores only some fields of a struct, and reads the others as the given values. The enclosing type has to
-/// store the others itself.
+/// store the others itself. For example, `stored_without!(Point { x, y } label: None)` stores only `x` and `y`.
 macro_rules! stored_without {
     ($live:ident $(<$generic:ident>)? { $($field:ident),* } $($other:ident: $value:expr),*) => {
         impl $(<$generic: bincode::Encode>)? bincode::Encode for $live $(<$generic>)? {
@@ -268,8 +269,8 @@ pub fn thaw_prefix<T: Decode<()>>(what: &'static str, bytes: &[u8]) -> Result<(T
 }
 
 /// Decodes a part of a state. It may have any size, since a node that could not read its own state could never
-/// start again. The limit therefore grows with the number of bytes. A wrong length still claims no more memory
-/// than the bytes could need.
+/// start again. The memory limit therefore grows in steps with the number of bytes, so that a corrupt length field in
+/// a small state still cannot cause an unlimited allocation.
 fn thaw_part_of_state<T: Decode<()>>(bytes: &[u8]) -> Result<(T, usize), CodecError> {
     thaw_of_any_size::<T, SMALL_STATE_BYTES_MAX, LARGE_STATE_BYTES_MAX>(bytes)
 }

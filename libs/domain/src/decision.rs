@@ -25,7 +25,7 @@ use crate::codec::{Decode, Encode};
 pub struct Decision {
     /// The node that routed the request, called the decision's home.
     pub node: NodeId,
-    /// The node's boot number at the time of the decision.
+    /// The node's boot number, which increases with each start, at the time of the decision.
     pub boot: u32,
     /// Counts the node's decisions since that boot.
     pub sequence: u64,
@@ -187,7 +187,7 @@ fn take_assignment(rest: &mut &[u8]) -> Option<VersionAssignment> {
     Some(VersionAssignment { version: Ordinal::new(take_varint(rest)?), at_millis: take_varint(rest)? })
 }
 
-/// Accepts only the shortest form of a number.
+/// Takes a LEB128 varint from the front of `rest`. Accepts only the shortest encoding of a number.
 pub(crate) fn take_varint(rest: &mut &[u8]) -> Option<u64> {
     let mut value = 0_u64;
     let mut shift = 0;
@@ -263,7 +263,8 @@ fn decode_base64<'a>(text: &[u8], buffer: &'a mut [u8; BYTES_MAX]) -> Option<&'a
             bits |= u32::from(sextet(*character)?) << (18 - 6 * digit);
         }
         let complete_bytes = group.len() - 1;
-        if bits & (0xff_ffff >> (8 * complete_bytes)) != 0 {
+        let spare_bits = bits & (0xff_ffff >> (8 * complete_bytes));
+        if spare_bits != 0 {
             return None;
         }
         let [_, decoded @ ..] = bits.to_be_bytes();

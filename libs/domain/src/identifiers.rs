@@ -147,7 +147,7 @@ fn check_characters(what: &'static str, text: &str, bytes_max: usize) -> Result<
     Err(InvalidName::Characters { what, text, bytes_max })
 }
 
-/// Defines a name. Given a description and a length, it also implements `FromStr`.
+/// Defines a string type for a name. Given a description for errors and a maximum length, it also implements `FromStr`.
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $what:literal, $bytes_max:expr) => {
         name! { $(#[$doc])* $name }
@@ -240,7 +240,7 @@ impl FromStr for VersionLabel {
 }
 
 impl VersionLabel {
-    /// Returns `v` and the ordinal, or `v3-2`, `v3-3`, … if that label is taken.
+    /// Derives a label from the ordinal: `v3` for ordinal 3, or `v3-2`, `v3-3`, … if that label is taken.
     pub(super) fn automatic(ordinal: Ordinal, is_taken: impl Fn(&Self) -> bool) -> Self {
         let mut label = Self(format!("v{ordinal}"));
         let mut attempt = 2_u32;

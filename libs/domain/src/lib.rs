@@ -2,7 +2,7 @@
 //! together fold into the [`State`].
 //!
 //! Code in this folder reads no clock, no random number and no order of a hash map, does no I/O, and stores
-//! no result of floating-point arithmetic. Every node must fold the same log to the same state, bit for bit.
+//! no result of floating-point arithmetic. Every node must fold the same Raft log to the same state, bit for bit.
 
 pub mod bucket;
 pub mod changes;
@@ -197,8 +197,8 @@ impl State {
         self.after_at(command, self.cluster.log_time)
     }
 
-    /// For a command that is due only after some time. The state's own time does not advance while the log is
-    /// idle.
+    /// Like [`Self::after`], but at the given time. A command that becomes due only after a while needs this, because
+    /// the state's own clock advances only when a log entry is applied.
     pub fn after_at(&self, command: &Command, log_time: LogTime) -> Result<Self, Rejection> {
         let context = EntryContext {
             // The command has no log entry, so it gets an index after all real ones.
@@ -214,8 +214,8 @@ impl State {
         Ok(after)
     }
 
-    /// Checked also before a command is written to the log, because a member that cannot read it would stop
-    /// there.
+    /// Rejects a command that needs a higher feature level than the cluster has. This is also checked before the
+    /// command is written to the Raft log, because a member that cannot read an entry stops at it.
     pub fn require_feature_level(&self, command: &Command) -> Result<(), Rejection> {
         let needed = command.feature_level();
         let current = self.cluster.feature_level;
@@ -230,7 +230,7 @@ impl State {
 
     /// Folds an event into the state. Events are facts, so this cannot fail.
     pub fn evolve(&mut self, context: &EntryContext, event: &Event) {
-        // The clock has already advanced if an entry is applied, but not if only events are folded.
+        // `apply` has advanced the clock already, but a caller that only replays events has not.
         self.cluster.advance_clock(context.log_time, context.wall_time);
         match event {
             Event::Cluster(event) => cluster::evolve(self, event),

@@ -1,4 +1,5 @@
-//! The members of the cluster. Voters are managed by Raft's own membership.
+//! The members of the cluster. Voters are managed by Raft's own membership. In a handover, a member stops logging and
+//! copies its inference log to other members.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -23,7 +24,7 @@ pub const FOUNDER_NODE_ID: NodeId = NodeId::new(NODE_ID_OFFSET);
 /// refuses a removed node.
 pub const REMOVED_MAX: usize = 10_000;
 
-/// Feature level from which a leader gives no vote to a non-voting member.
+/// Feature level from which a leader never makes a non-voting member a voter.
 pub const NON_VOTING_SINCE: FeatureLevel = FeatureLevel::new(12);
 
 pub const MEMBERS_MAX: usize = 1_000;
@@ -96,7 +97,7 @@ pub enum MemberCommand {
     Remove {
         node_id: NodeId,
     },
-    /// Records that a member logs nothing more and has handed over its inference log. `None` clears the mark.
+    /// Records that a member logs nothing more and has handed over its inference log. `None` withdraws this.
     SetHandedOver {
         node_id: NodeId,
         stamp: Option<CopyStamp>,
@@ -186,9 +187,9 @@ impl MemberEvent {
 }
 
 impl Members {
-    /// Time of the latest handover of a removed member, or of a present one that `counts`.
-    fn last_handover(&self, counts: impl Fn(NodeId) -> bool) -> WallTime {
-        let stamps = self.handovers.stamps().filter(|(member, _)| counts(**member));
+    /// Time of the latest handover by any removed member, or by a current member for which `is_included` is true.
+    fn last_handover(&self, is_included: impl Fn(NodeId) -> bool) -> WallTime {
+        let stamps = self.handovers.stamps().filter(|(member, _)| is_included(**member));
         stamps.map(|(_, stamp)| stamp.at).fold(self.handovers.last_inherited, WallTime::max)
     }
 
@@ -221,8 +222,8 @@ impl Members {
         self.removed.iter().map(|(node_id, node_uuid)| (*node_id, *node_uuid))
     }
 
-    /// Returns the next older member, or the oldest one if there is none: see [`super::succession`]. `None`
-    /// if the node is a member itself, or if there are no members.
+    /// The member that takes over from a removed node: the next older one, or else the oldest one. See
+    /// [`super::succession`]. `None` if the node is a member itself, or if there are no members.
     pub(super) fn successor(&self, node_id: NodeId) -> Option<NodeId> {
         if self.by_id.contains_key(&node_id) {
             return None;
@@ -403,10 +404,12 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &MemberEv
         }
         MemberEvent::NodeHandedOver { node_id, stamp } => members.handovers.set_stamp(*node_id, *stamp),
         &MemberEvent::NodeLost { node_id, is_non_voting, last_seen } => {
-            add_loss(state, context, node_id, is_non_voting, None, last_seen);
+            let restored_to = None;
+            add_loss(state, context, node_id, is_non_voting, restored_to, last_seen);
         }
         &MemberEvent::NodeDiskRestored { node_id, since, until } => {
-            add_loss(state, context, node_id, false, Some(since), until);
+            let is_non_voting = false;
+            add_loss(state, context, node_id, is_non_voting, Some(since), until);
         }
         MemberEvent::NodeRemoved { node_id } => {
             members.handovers.last_inherited = members.last_handover(|member| member == *node_id);
@@ -422,6 +425,7 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &MemberEv
     }
 }
 
+/// Records that rows of this node's inference log may be lost.
 fn add_loss(
     state: &mut State,
     context: &EntryContext,
@@ -447,8 +451,8 @@ fn next_node_id(state: &State, context: &EntryContext) -> NodeId {
 
 fn require_short_strings(addresses: &Addresses, starling_version: &str) -> Result<(), Rejection> {
     let Addresses { peer, grpc, rest, metrics } = addresses;
-    let words = [peer.as_str(), grpc, rest, metrics, starling_version];
-    if words.iter().any(|word| word.len() > TEXT_BYTES_MAX) {
+    let texts = [peer.as_str(), grpc, rest, metrics, starling_version];
+    if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX) {
         return Err(limit("the length of an address or a starling version, in bytes,", TEXT_BYTES_MAX));
     }
     Ok(())

@@ -1,6 +1,8 @@
 //! Documents that users declare, such as notification channels (contacts). The state stores them as opaque strings with
 //! a name and a revision. Their meaning and their rules belong to higher layers, so that two versions of a binary
-//! cannot interpret one log differently.
+//! cannot interpret one Raft log differently.
+//!
+//! The controller that acts on a resource reports a status for it, and a [`Detail`] for each of its parts.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,12 +23,12 @@ pub const DOCUMENTS_BYTES_MAX: usize = 64 << 20;
 pub const STATUS_BYTES_MAX: usize = 4 << 10;
 /// Maximum number of details of all resources together.
 pub const DETAILS_MAX: usize = 20_000;
-/// Once there are this many details, requests to start a run are refused, because alerts need details too.
+/// Once there are this many details, requests to start a run of a job are refused, which leaves space for alerts.
 pub const DETAILS_FOR_STARTS_MAX: usize = DETAILS_MAX / 4 * 3;
 pub const RESOURCES_MAX: usize = 20_000;
 /// Maximum number of statuses, and of details, in one command.
 pub const STATUSES_MAX: usize = 1_000;
-/// For [`ResourceCommand::SetDetailsTogether`], and the runs that orchestrators request.
+/// Feature level needed for [`ResourceCommand::SetDetailsTogether`], and for the job runs that orchestrators request.
 pub const ATOMIC_DETAILS_SINCE: FeatureLevel = FeatureLevel::new(17);
 
 /// Identifies a resource within the cluster.
@@ -251,7 +253,7 @@ impl Resources {
         self.by_key.ptr_eq(&other.by_key)
     }
 
-    /// Inserts a resource without a check, for snapshots and folding.
+    /// Inserts a resource without a check, when a snapshot is read or an event is applied.
     pub(crate) fn insert(&mut self, resource: Resource) {
         self.documents_bytes += resource.document.len();
         self.details += resource.details.len();
@@ -367,22 +369,23 @@ fn decide_details(resources: &Resources, details: &[DetailUpdate]) -> Result<Vec
     if details.iter().any(|update| update.about.len() + update.text.len() > STATUS_BYTES_MAX) {
         return Err(limit("the length of a detail, in bytes,", STATUS_BYTES_MAX));
     }
-    let mut details_now = resources.details;
+    let mut detail_count = resources.details;
     let mut updates = Vec::new();
     for update in details {
         let Some(known) = resources.get_if_unchanged(update) else { continue };
         let before = known.details.get(&update.about);
+        // An update with `is_last` removes the detail, which is a change only if the detail exists.
         let is_changed = match (before, update.is_last) {
             (None, is_last) => !is_last,
             (Some(_), true) => true,
             (Some(before), false) => before.text != update.text,
         };
         if is_changed {
-            details_now += usize::from(before.is_none());
+            detail_count += usize::from(before.is_none());
             updates.push(update.clone());
         }
     }
-    if details_now > DETAILS_MAX {
+    if detail_count > DETAILS_MAX {
         return Err(limit("the number of details of all resources together", DETAILS_MAX));
     }
     if updates.is_empty() {

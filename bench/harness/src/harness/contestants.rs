@@ -43,7 +43,7 @@ impl<'a> Starling<'a> {
 
     pub fn start_build(bench: &'a Bench, binary: &Path, nodes: usize) -> Result<Self> {
         let site = TestPaths { binary: std::path::absolute(binary)?, ..bench.site.clone() };
-        // These are the default election timeouts of a node.
+        // These election timeouts are fast for a test cluster, but they are the defaults of a real node.
         let config = ClusterConfig::fast_elections();
         let cluster = bench.runtime.block_on(TestCluster::start(&site, config, nodes))?;
         Ok(Self { bench, cluster, nodes })
@@ -59,16 +59,16 @@ impl<'a> Starling<'a> {
 
     /// Starts a cluster with additional environment variables for each node.
     pub fn start_with_env(bench: &'a Bench, nodes: usize, environment: &[(&str, &str)]) -> Result<Self> {
-        let with = |config: ClusterConfig, (name, value): &(&str, &str)| config.env(name, *value);
-        let config = environment.iter().fold(ClusterConfig::fast_elections(), with);
+        let add_variable = |config: ClusterConfig, (name, value): &(&str, &str)| config.env(name, *value);
+        let config = environment.iter().fold(ClusterConfig::fast_elections(), add_variable);
         let cluster = bench.runtime.block_on(TestCluster::start(&bench.site, config, nodes))?;
         Ok(Self { bench, cluster, nodes })
     }
 
     /// Creates an access token with this role, and returns its secret.
     pub fn token(&mut self, name: &str, role: &str) -> Result<String> {
-        let words = ["token", "create", name, "--role", role];
-        let output = self.bench.runtime.block_on(rollouts::starling(&mut self.cluster, &words))?;
+        let arguments = ["token", "create", name, "--role", role];
+        let output = self.bench.runtime.block_on(rollouts::starling(&mut self.cluster, &arguments))?;
         let token = output.split_whitespace().find(|word| word.starts_with("stl_"));
         Ok(token.context("no token was printed")?.to_owned())
     }
@@ -118,7 +118,7 @@ impl<'a> Starling<'a> {
         Ok(())
     }
 
-    /// A model on a node.
+    /// Describes how to reach a model on the node with this index.
     pub fn served(&mut self, node: usize, protocol: LoadProtocol, model: &str) -> ServedModel {
         let node = self.cluster.node(node);
         let server = match protocol {
@@ -130,7 +130,7 @@ impl<'a> Starling<'a> {
         ServedModel { server, protocol, model: model.to_owned(), version, access: ServerAccess::default() }
     }
 
-    /// Load of this number of clients on a model of a node.
+    /// Describes a measurement in which this number of clients call a model on one node.
     pub fn entry(
         &mut self,
         node: usize,
@@ -208,7 +208,8 @@ impl<'a> Starling<'a> {
 }
 
 async fn query_once(server: &str, signature: &ModelInputs) -> Result<ModelInferResponse> {
-    let request = random_request(signature, &AxisLengths { batch: 1, ..AxisLengths::default() }, 0)?;
+    let seed = 0;
+    let request = random_request(signature, &AxisLengths { batch: 1, ..AxisLengths::default() }, seed)?;
     let mut client = GrpcInferenceServiceClient::connect(format!("http://{server}")).await?;
     Ok(client.model_infer(request).await?.into_inner())
 }
@@ -253,7 +254,7 @@ impl BaselineServer {
         Ok(Self { name, process, server, model: signature.model.clone(), payload })
     }
 
-    /// Load of this number of clients.
+    /// Describes a measurement in which this number of clients call the server.
     pub fn entry(&self, bench: &Bench, clients: usize) -> BenchEntry {
         BenchEntry {
             name: format!("{} of {}, {}", self.name, self.model, format_clients(clients)),

@@ -12,7 +12,7 @@ use ort::value::TensorRef;
 use serde::{Deserialize, Serialize};
 
 const WARM_UP: Duration = Duration::from_millis(200);
-/// The clock is read only this often, so that it takes no time compared with a small model.
+/// The clock is read only this often, so that the cost of reading it is negligible even for a small model.
 const CLOCK_EVERY: Duration = Duration::from_micros(200);
 
 #[derive(Debug, Args)]
@@ -104,6 +104,7 @@ impl SessionLoop {
             .and_then(|input| input.dtype().tensor_shape().and_then(|shape| shape.last().copied()))
             .and_then(|columns| usize::try_from(columns).ok())
             .unwrap_or(1);
+        // The inputs are arbitrary values from 0 to 1.
         let rows = (0..batch * columns).map(|index| (index % 97) as f32 / 97.0).collect();
         Ok(Self { session, shape: [batch, columns], rows })
     }
@@ -124,14 +125,14 @@ impl SessionLoop {
             runs += 1;
         }
         let per_run = begin.elapsed() / runs.max(1);
-        let runs_per_reading = (CLOCK_EVERY.as_nanos() / per_run.as_nanos().max(1)).clamp(1, 1_000);
+        let runs_per_clock_check = (CLOCK_EVERY.as_nanos() / per_run.as_nanos().max(1)).clamp(1, 1_000);
         let begin = Instant::now();
         let mut runs = 0_u64;
         while begin.elapsed() < duration {
-            for _ in 0..runs_per_reading {
+            for _ in 0..runs_per_clock_check {
                 self.run_once()?;
             }
-            runs += runs_per_reading as u64;
+            runs += runs_per_clock_check as u64;
         }
         Ok(runs as f64 / begin.elapsed().as_secs_f64())
     }

@@ -15,13 +15,13 @@ use starling_chaos::wait;
 
 use super::contest::Bench;
 
-/// Folder in which `make bench-triton` has installed bench/rival/requirements.txt.
+/// Environment variable with the folder in which `make bench-triton` has installed bench/rival/requirements.txt.
 const FOLDER_VARIABLE: &str = "STARLING_BENCH_TRITON";
 const READY_LIMIT: Duration = Duration::from_secs(60);
 const MODEL_PY: &str = include_str!("../../../rival/model.py");
 const MAX_BATCH: usize = 64;
-/// Prints the version of the interpreter. The packages must be installed for the version that the stub was
-/// built for.
+/// Prints the version of the interpreter. Triton runs Python models in a separate program, the stub, which must be
+/// built for the same Python version as the installed packages.
 const PYTHON_VERSION: &str = "import sys; print('%d.%d' % sys.version_info[:2])";
 
 /// The server process, with its address.
@@ -47,8 +47,8 @@ impl Triton {
         // Both ports are reserved at the same time, so that they differ. They are released before the start,
         // since the server may not accept a shared port.
         let (grpc, http) = {
-            let kept = (ReservedPort::on(Ipv4Addr::LOCALHOST)?, ReservedPort::on(Ipv4Addr::LOCALHOST)?);
-            (kept.0.port, kept.1.port)
+            let ports = (ReservedPort::on(Ipv4Addr::LOCALHOST)?, ReservedPort::on(Ipv4Addr::LOCALHOST)?);
+            (ports.0.port, ports.1.port)
         };
         let log = bench.file("triton.log");
         let output = std::fs::File::create(&log)?;
@@ -116,13 +116,13 @@ impl Drop for Triton {
     }
 }
 
-/// Installs the stub, the program in which Triton runs Python models, for this machine's Python version.
+/// Installs the stub for this machine's Python version.
 fn install_stub(server_folder: &Path) -> Result<()> {
     let output = Command::new("python3").args(["-c", PYTHON_VERSION]).output().context("python3")?;
     let version = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let stub = server_folder.join("python_backend_stubs").join(&version).join("triton_python_backend_stub");
-    let sibling = server_folder.join("backends/python/triton_python_backend_stub");
-    std::fs::copy(&stub, &sibling).with_context(|| format!("no stub for Python {version}"))?;
+    let destination = server_folder.join("backends/python/triton_python_backend_stub");
+    std::fs::copy(&stub, &destination).with_context(|| format!("no stub for Python {version}"))?;
     Ok(())
 }
 

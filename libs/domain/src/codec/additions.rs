@@ -1,5 +1,6 @@
-//! Additions to stored types after their first version: fields of plans and steps, parts of the state, and the feature
-//! level that a member needs to read them. A plan is a `RolloutSpec`, and `freeze` encodes a value.
+//! Additions to stored types after their first version: fields of rollout specs and steps, parts of the state, and the
+//! feature level that a member needs to read them. Each later schema version appends one part, which is a group of
+//! fields that `freeze` has encoded.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ pub(super) const STATE_NEWEST: u16 = 24;
 /// such a verdict is wrong.
 type Thresholds = Vec<(Option<Micro>, Option<PartsPerMillion>)>;
 
-/// The fields that version 1 of a plan does not have.
+/// The fields that version 1 of a `RolloutSpec` does not have.
 #[derive(Encode, Decode)]
 pub(super) struct SpecAdditions {
     /// Windows of the rollout's own gates, then of those of each step.
@@ -87,6 +88,7 @@ impl<V> Extended for RolloutSpec<V> {
 
     fn with_additions(mut self, more: Option<SpecAdditions>) -> Self {
         let Some(SpecAdditions { windows, missing, expected_loss, guardrails }) = more else {
+            // Version 1 stores no expected loss, so it is derived from the bandit's reward.
             if let Strategy::Bandit(bandit) = &mut self.strategy
                 && let Some(stop) = &mut bandit.stop
             {
@@ -114,6 +116,7 @@ impl<V> Extended for RolloutSpec<V> {
     }
 
     fn parts(&self) -> Vec<Vec<u8>> {
+        // Parts are read by position, so a part that is needed must be preceded by all earlier ones, even empty ones.
         if let Some(missing) = missing_of_guardrails(self) {
             return vec![
                 freeze(&SpecAdditions::new(self)),
@@ -139,7 +142,7 @@ impl<V> Extended for RolloutSpec<V> {
     }
 }
 
-/// `None` if no guardrail has a default reward (the `missing` option).
+/// The default reward (the `missing` option) of each guardrail, or `None` if no guardrail has one.
 fn missing_of_guardrails<V>(spec: &RolloutSpec<V>) -> Option<Vec<Option<MissingReward>>> {
     let all = Vec::from_iter(spec.guardrails().iter().map(|guardrail| guardrail.reward.missing));
     all.iter().any(Option::is_some).then_some(all)
@@ -248,7 +251,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let verdicts: Vec<_> = verdicts.filter(|(_, verdicts)| !verdicts.is_empty()).collect();
     let shared_sizes: Vec<_> = state.models.iter().flat_map(|model| shared_sizes(model)).collect();
     let reasons: Vec<_> = rollouts.iter().flat_map(|rollout| verdict_reasons(rollout)).collect();
-    let standings: Vec<_> = state.models.iter().flat_map(|model| standings(model)).collect();
+    let traffic_losses: Vec<_> = state.models.iter().flat_map(|model| traffic_losses(model)).collect();
     let declared: Vec<_> =
         state.routes.iter().filter_map(|(model, route)| Some((model, route.declared.as_ref()?))).collect();
     let packages: Vec<_> = state.models.iter().flat_map(|model| packages(model)).collect();
@@ -284,7 +287,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (16, !verdicts.is_empty(), freeze(&verdicts)),
         (17, !shared_sizes.is_empty(), freeze(&shared_sizes)),
         (18, !reasons.is_empty(), freeze(&reasons)),
-        (19, !standings.is_empty(), freeze(&standings)),
+        (19, !traffic_losses.is_empty(), freeze(&traffic_losses)),
         (20, !declared.is_empty(), freeze(&declared)),
         (21, !packages.is_empty(), freeze(&packages)),
         (
@@ -468,7 +471,7 @@ fn contracts(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)>
         .filter_map(|version| Some((&model.name, version.ordinal, version.contract.as_deref()?)))
 }
 
-fn standings(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, TrafficLossRecord)> {
+fn traffic_losses(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, TrafficLossRecord)> {
     model.versions.values().filter_map(|version| Some((&model.name, version.ordinal, version.standing?)))
 }
 

@@ -16,7 +16,8 @@ use crate::routes::fence::FenceCommand;
 use crate::{ClusterCommand, Command, MemberCommand, ModelCommand, RouteCommand};
 
 // `0x0101 Found { cluster_id }` gives a variant its type number and the order of its stored fields. `adds` names a
-// field that grew in later versions. `others` lists the (number, version) pairs that `store` and `restore` handle.
+// field that grew in later versions. `others` lists the (number, version) pairs of the variants that are encoded by
+// hand in `store` and decoded in `restore`. `stored` takes a type number, a schema version and the fields.
 numbered! {
     Command {
         Cluster(ClusterCommand),
@@ -64,16 +65,16 @@ numbered! {
     others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0301, 5), (0x0301, 6), (0x0306, 1), (0x0306, 2)]
     store {
         Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract } => {
-            let before = (model, label, digest, size_bytes);
+            let leading = (model, label, digest, size_bytes);
             match (packages, contract) {
                 (_, Some(contract)) => {
                     let added = (settings.max_memory_bytes, &signature.matrix, packages, contract);
-                    stored(0x0301, 6, &(before, signature, settings, added))
+                    stored(0x0301, 6, &(leading, signature, settings, added))
                 }
-                (None, None) => store_version(0x0301, before, signature, settings),
+                (None, None) => store_version(0x0301, leading, signature, settings),
                 (Some(packages), None) => {
                     let added = (settings.max_memory_bytes, &signature.matrix, packages);
-                    stored(0x0301, 5, &(before, signature, settings, added))
+                    stored(0x0301, 5, &(leading, signature, settings, added))
                 }
             }
         }
@@ -86,6 +87,7 @@ numbered! {
         (0x0301, 1..=6) => {
             let (model, label, digest, size_bytes) = reader.next()?;
             let (signature, settings) = restore_version(reader)?;
+            // Version 6 stores the packages as an `Option`, version 5 as a plain value, and older ones not at all.
             let packages = if reader.version >= 6 { reader.next()? } else { reader.part_since(5)? };
             let contract = reader.part_since(6)?;
             Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract })
@@ -136,9 +138,11 @@ numbered! {
     others [(0x070e, 1), (0x070e, 2), (0x070e, 3), (0x070f, 1)]
     store {
         Self::RecordFeedback(FeedbackDelta { node, sequence, sums, credits }) => {
+            // `()` stands for the field `previous`, which only the corresponding event has.
             store_rewards(0x070e, (node, sequence), sums, credits, ())
         }
         Self::Quarantine { step, arms } => {
+            // `more` returns the fields that the step's own encoding leaves out.
             stored(0x070f, 1, &(step, step.more().unwrap_or_default(), arms))
         }
     }

@@ -14,7 +14,7 @@
 //! | 12 | 4 | CRC32C of bytes 0–11 and the payload |
 //! | 16 | … | payload: the context of the entry, then the stored value |
 //!
-//! The context's layout is fixed by the envelope version.
+//! The context is the metadata of a Raft log entry, such as its time and sender. The envelope version fixes its layout.
 
 use bytes::Bytes;
 
@@ -133,6 +133,7 @@ pub struct FrameHeader {
 impl FrameHeader {
     /// Checks all fields except the checksum.
     pub fn read(bytes: &[u8; HEADER_BYTES]) -> Result<Self, EnvelopeError> {
+        // The letters stand for magic, type number, schema version, length and checksum.
         let [m0, m1, envelope, n0, n1, v0, v1, class, l0, l1, l2, l3, c0, c1, c2, c3] = *bytes;
         if [m0, m1] != MAGIC {
             return Err(EnvelopeError::Magic([m0, m1]));
@@ -202,7 +203,8 @@ impl CommandEnvelope {
         encode(codec::freeze(&context), &codec::store_command(command), *class)
     }
 
-    /// Expects exactly the bytes of one envelope. An unknown type must stop the node.
+    /// Expects exactly the bytes of one envelope. If the type is unknown, the caller must stop the node, since
+    /// skipping the command would make its state differ from that of the others.
     pub fn decode(bytes: &[u8]) -> Result<Self, EnvelopeError> {
         let frame = Frame::read_exact(bytes)?;
         let (context, used) = codec::thaw_prefix("command context", frame.payload)?;
@@ -225,7 +227,7 @@ impl CommandEnvelope {
     }
 }
 
-/// An entry of the event history: an event with its position in the log.
+/// An entry of the event history: an event with its position in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EventEnvelope {
     /// Context of the log entry that caused the event.

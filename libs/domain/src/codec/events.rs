@@ -15,8 +15,8 @@ use crate::routes::fence::FenceEvent;
 use crate::{ClusterEvent, Event, MemberEvent, ModelEvent, RouteEvent};
 
 // `0x8101 ClusterFounded { cluster_id }` gives a variant its type number and the order of its stored fields. `adds`
-// names a field that grew in later versions. `others` lists the (number, version) pairs that `store` and `restore`
-// handle.
+// names a field that grew in later versions. `others` lists the (number, version) pairs of the variants that are
+// encoded by hand in `store` and decoded in `restore`. `stored` takes a type number, a schema version and the fields.
 numbered! {
     Event {
         Cluster(ClusterEvent),
@@ -121,6 +121,7 @@ numbered! {
             store_rewards(0x870a, (node, sequence), sums, credits, previous)
         }
         Self::RolloutArmsQuarantined { name, arms, weights, reason, evidence } => {
+            // `more` returns the fields that the evidence's own encoding leaves out.
             stored(0x870c, 1, &(name, arms, weights, reason, evidence, evidence.more().unwrap_or_default()))
         }
     }

@@ -60,7 +60,8 @@ stored_as!(
     |pause| Ok(pause.map_or(Self::UntilApproved, Self::For))
 );
 
-// `additions.rs` and `rewards.rs` store the fields that are left out here.
+// `stored_without!` stores only the fields in braces. The fields after the braces are decoded as the given defaults,
+// and `additions.rs` and `rewards.rs` store their real values.
 stored_without!(Gate { test, min_samples, alpha } window: GATE_WINDOW);
 stored_without!(Reward { kind, higher_is_better, labels } missing: None);
 stored_without!(StopRule { probability_best, min_rewards } expected_loss: None);
@@ -106,8 +107,8 @@ stored_as!(
     })
 );
 
-/// Newest slice, first and last slice of each span whose rewards were dropped, and the rewards of the primary
-/// metric.
+/// Rewards are summed by slice, which is a period of time. This holds the newest slice, the first and last slice of
+/// each span whose rewards were dropped, and the rewards of the primary metric.
 type LearningForm = (u32, Vec<(u32, u32)>, Vec<(RewardCell, RewardTotals)>);
 stored_as!(
     Learning as LearningForm,
@@ -121,8 +122,8 @@ stored_as!(
         for (cell, totals) in cells {
             live.add(cell, totals);
         }
-        // The dropped spans must follow the cells: the slice that was the present one when its rewards were
-        // dropped can have both.
+        // The dropped spans must be restored after the cells. A slice that was still in progress when its rewards
+        // were dropped can be in such a span and have cells too, which `add` would otherwise refuse.
         for (first, last) in dropped {
             live.refuse_slices(first, last);
         }

@@ -32,14 +32,14 @@ impl PartReader<'_> {
         Ok(part)
     }
 
-    /// Like [`PartReader::next`], for a part of any size.
+    /// Like [`PartReader::next`], but without the size limit of messages, since a part of the state may be larger.
     pub(super) fn next_of_state<T: Decode<()>>(&mut self) -> Result<T, CodecError> {
         let (part, used) = thaw_part_of_state(self.payload)?;
         self.payload = self.payload.get(used..).unwrap_or_default();
         Ok(part)
     }
 
-    /// Reads a part that was added by this version. `None` if the value has an older one.
+    /// Reads a part that was added in schema version `version`. `None` if the stored value is older than that.
     pub(super) fn part_since<T: Decode<()>>(&mut self, version: u16) -> Result<Option<T>, CodecError> {
         if self.version < version { Ok(None) } else { self.next().map(Some) }
     }
@@ -90,8 +90,9 @@ pub(super) trait Extended: Sized {
 ///
 /// - `Model(ModelCommand)` has the numbers of the inner enum.
 /// - `0x0302 MarkReady { model, ordinal }` has a number, and is stored as these fields, in this order. With
-///   `adds step: StepHeader` it has later versions, because `step` has [`Extended`].
-/// - The others have arms of their own in `store` and `restore`.
+///   `adds step: StepHeader` it has later versions, because the type of `step` implements [`Extended`].
+/// - The remaining variants have hand-written match arms in `store` and `restore`. `others` lists their
+///   (number, version) pairs.
 macro_rules! numbered {
     (
         $live:ident {
@@ -130,6 +131,7 @@ macro_rules! numbered {
                     return Ok(Some(Self::$outer(inner)));
                 } )*
                 let number_and_version = (reader.number, reader.version);
+                // Macro hygiene hides `reader` from the hand-written arms, so it is bound to the caller's name.
                 $( let $reader = &mut *reader; )?
                 Ok(match number_and_version {
                     $( ($number, 1 $( ..=<$type as $crate::codec::numbers::Extended>::NEWEST )?) => {

@@ -16,14 +16,15 @@ pub enum ModelCommand {
     RegisterVersion {
         /// The model is created if it does not exist.
         model: ModelName,
-        /// `None` assigns the label `v` and the ordinal.
+        /// `None` derives the label from the ordinal, such as `v3`.
         label: Option<VersionLabel>,
         digest: ArtifactDigest,
         size_bytes: u64,
         /// Signature that the runtime read from the file.
         signature: Signature,
         settings: VersionSettings,
-        /// See [`super::Version::packages`]. Peers begin to load at once, so a later command would come too late.
+        /// See [`super::Version::packages`]. They are part of this command because other nodes begin to load the
+        /// version as soon as it is registered.
         packages: Option<String>,
         /// See [`super::Version::contract`].
         contract: Option<String>,

@@ -82,7 +82,8 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
             Ok(vec![Event::Model(ModelEvent::OriginSet { model, ordinal, origin })])
         }
         ModelCommand::SetSize { model, ordinal, process_bytes } => {
-            decide_sizes(state, model, *ordinal, *process_bytes, None)
+            let shared_bytes = None;
+            decide_sizes(state, model, *ordinal, *process_bytes, shared_bytes)
         }
         ModelCommand::SetMemory { model, ordinal, process_bytes, shared_bytes } => {
             decide_sizes(state, model, *ordinal, *process_bytes, Some(*shared_bytes))
@@ -93,8 +94,8 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
     }
 }
 
-/// The first recorded classes are kept, unless later ones have more known widths. The classes of a remote
-/// version are seen only during its push.
+/// Records the classes of a version's outputs. Classes that are recorded already are replaced only if the new ones
+/// give the width of more outputs. The classes of a remote version are seen only during its push.
 fn decide_classes(
     state: &State,
     model: &ModelName,
@@ -118,7 +119,8 @@ fn decide_classes(
     })])
 }
 
-/// Each push measures a slightly different size, and repeating one must change nothing.
+/// Records each size only if it is still unknown. Every push measures slightly different sizes, but a repeated push
+/// must not change the state.
 fn decide_sizes(
     state: &State,
     model: &ModelName,
@@ -204,7 +206,8 @@ fn decide_register(
     })])
 }
 
-/// Only a new version gets the packages. A repeated push may have resolved others, and must change nothing.
+/// Appends `PackagesSet` if the events register a new version. A repeated push may have resolved different Python
+/// packages, but must not change the existing version.
 fn with_packages(mut events: Vec<Event>, packages: Option<&str>) -> Result<Vec<Event>, Rejection> {
     if let (Some(packages), [Event::Model(ModelEvent::VersionRegistered { model, ordinal, .. })]) =
         (packages, &events[..])
@@ -221,7 +224,8 @@ fn with_packages(mut events: Vec<Event>, packages: Option<&str>) -> Result<Vec<E
     Ok(events)
 }
 
-/// Only a new version gets the contract, so that a repeated push changes no response.
+/// Appends `ContractSet` if the events register a new version. The contract defines the shape of requests and
+/// responses, which a repeated push must not change.
 fn with_contract(mut events: Vec<Event>, contract: Option<&str>) -> Result<Vec<Event>, Rejection> {
     if let Some(contract) = contract
         && let Some(Event::Model(ModelEvent::VersionRegistered { model, ordinal, .. })) = events.first()

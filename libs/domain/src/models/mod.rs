@@ -182,11 +182,11 @@ impl Models {
     }
 
     fn next_ordinal(&self, name: &ModelName) -> Ordinal {
-        let living = self.by_name.get(name).map(|model| model.next_ordinal);
-        living.or_else(|| self.deleted_names.get(name).copied()).unwrap_or(Ordinal::new(1))
+        let existing = self.by_name.get(name).map(|model| model.next_ordinal);
+        existing.or_else(|| self.deleted_names.get(name).copied()).unwrap_or(Ordinal::new(1))
     }
 
-    /// Marks a version as retired, for snapshots and folding.
+    /// Marks a version as retired, when a snapshot is read or an event is applied.
     pub(crate) fn retire_version(&mut self, name: &ModelName, ordinal: Ordinal) {
         self.update_version(name, ordinal, |version| version.phase = Phase::Retired);
     }
@@ -206,7 +206,7 @@ impl Models {
         self.update_version(name, ordinal, |version| version.signature.matrix = Some(matrix));
     }
 
-    /// Records where a version came from, for snapshots and folding.
+    /// Records where a version came from, when a snapshot is read or an event is applied.
     pub(crate) fn set_origin(&mut self, name: &ModelName, ordinal: Ordinal, origin: Origin) {
         self.update_version(name, ordinal, |version| version.origin = Some(Arc::new(origin)));
     }
@@ -240,7 +240,7 @@ impl Models {
         self.update_version(name, ordinal, |version| version.standing = standing);
     }
 
-    /// Sets the idle time of a model, for snapshots and folding.
+    /// Sets the idle time of a model, when a snapshot is read or an event is applied.
     pub(crate) fn set_idle_time(&mut self, name: &ModelName, idle_millis: u64) {
         self.update(name, |model| model.idle_millis = idle_millis);
     }

@@ -57,7 +57,7 @@ impl Signature {
             || self.matrix.as_ref().is_some_and(|matrix| matrix.input.name == name || matrix.has_column(name))
     }
 
-    /// [`Self::knows_input`] for many names.
+    /// Returns a predicate like [`Self::knows_input`] that is faster for checking many names.
     pub fn known_inputs(&self) -> impl Fn(&str) -> bool {
         let listed = self.input_finder();
         let matrix = self.matrix.as_ref().map(|matrix| (matrix.input.name.as_str(), matrix.column_finder()));

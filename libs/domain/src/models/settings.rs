@@ -71,7 +71,7 @@ impl VersionSettings {
             threads,
             ..
         } = *self;
-        let without_the_rest = Self {
+        let level_1_settings = Self {
             max_batch,
             max_queue_delay_micros,
             batching_disabled,
@@ -81,7 +81,7 @@ impl VersionSettings {
             threads,
             ..Self::default()
         };
-        *self == without_the_rest
+        *self == level_1_settings
     }
 }
 
@@ -120,8 +120,8 @@ pub enum Oversize {
     Refuse,
 }
 
-/// Checks only the settings that were added in feature level 2. Entries that an older binary has accepted
-/// must be accepted forever.
+/// Checks only the settings that were added in feature level 2. Older binaries did not check the others, and a
+/// Raft log entry that they accepted must still be accepted when it is replayed.
 pub(super) fn require_valid_settings(settings: &VersionSettings) -> Result<(), Rejection> {
     let limit = |what: String, limit: u64| Err(Rejection::LimitReached { what, limit });
     let VersionSettings { priority_levels, default_priority_level, queue_timeout_micros, .. } = *settings;
