@@ -1,4 +1,4 @@
-//! Names the devices that a session can run on, and chooses a version's devices among those of a node. Pure.
+//! Names the devices that a session can run on, and chooses a version's devices among those of a node.
 
 use std::fmt;
 use std::str::FromStr;
@@ -35,13 +35,13 @@ pub struct NoSuchDevice {
 /// The limits that differ between runs on a GPU and on a CPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeviceLimits {
-    /// Maximum number of tokens in a run of texts, including padding. Longer runs make no text cheaper, and
-    /// take memory.
+    /// Maximum number of tokens in a run of texts, including padding. Larger runs take more memory, and are no
+    /// faster per text.
     pub tokens_per_run: usize,
     /// The fixed cost of a run, as a number of tokens that take the same time.
     pub run_cost_tokens: usize,
-    /// Maximum number of bytes of different callers' texts in one run, about `tokens_per_run`. All of them wait
-    /// for its end.
+    /// Maximum number of bytes of different callers' texts in one run, since all these callers wait for the run to end.
+    /// It corresponds to about `tokens_per_run` tokens.
     pub shared_text_bytes: usize,
     /// Longest time for measuring batch sizes.
     pub measuring_time: Duration,
@@ -49,7 +49,8 @@ pub struct DeviceLimits {
     pub plans_each_size: bool,
     /// Maximum number of processes of a job, which also has at most one per core.
     pub job_processes_max: usize,
-    /// Whether a version may use local mode, growing batches and extra instances, none of which knows a GPU's memory.
+    /// Whether a version may adapt to load by local mode, growing batches and extra instances. False on a GPU, because
+    /// these mechanisms do not account for GPU memory.
     pub adapts_to_load: bool,
 }
 

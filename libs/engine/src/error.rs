@@ -70,11 +70,11 @@ pub enum InferError {
     /// This part of the protocol is not supported. The text gives the reason.
     #[error("{0}")]
     Unimplemented(String),
-    /// A run has failed with a message that we did not write. Only [`InferError::into_quoting`] and
-    /// [`InferError::reason`] show that message. A declined request always uses this variant.
+    /// A run has failed with a quotation. Only [`InferError::into_quoting`] and
+    /// [`InferError::reason`] show the quotation. [`RunFault::Declined`] always uses this variant.
     #[error("{}", .1)]
     Quoted(RunFault, Box<Reason>),
-    /// A remote service has refused a body that was passed on. The caller gets its reply instead of the reason.
+    /// A remote service has refused a forwarded request. The caller gets the service's reply instead of the reason.
     #[error("{}", .1)]
     Relayed(RunFault, Box<Reason>, Box<RawReply>),
 }
@@ -107,8 +107,8 @@ pub enum RunFault {
     Refused,
     /// Like [`InferError::Internal`].
     Failed,
-    /// The version's remote service is down. That is an error of the version, but not of the request, which a stream
-    /// therefore sends again. It always uses the variant [`InferError::Quoted`].
+    /// The version's remote service is down. This counts as an error of the version. The request is not at fault, so a
+    /// stream retries it. This fault always uses the variant [`InferError::Quoted`].
     Outage,
     /// The model's own code has refused the request on purpose. That is no error of the model.
     Declined(DeclinedStatus),
@@ -155,7 +155,8 @@ impl InferError {
         }
     }
 
-    /// Makes the quotation part of the text. This is only for the caller whose rows alone were in the run.
+    /// Makes the quotation part of the text. Use it only if the run held a single caller's rows, because the
+    /// quotation could otherwise leak another caller's data.
     pub fn into_quoting(self) -> Self {
         match self {
             Self::Quoted(fault, reason) => fault.with_text(reason.with_quotation().to_owned()),

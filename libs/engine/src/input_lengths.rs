@@ -1,8 +1,8 @@
 //! Compares the lengths of a request's inputs, so that a caller's mistake does not count as an error of the
-//! model. Pure.
+//! model.
 //!
 //! Only the columns of a table must be equally long. Other models may take one query for many documents, or
-//! the nodes and the edges of a graph, so they get the request. If such a run fails, it is repeated with the
+//! the nodes and the edges of a graph, so their requests are not refused. If such a run fails, it is repeated with the
 //! shorter inputs lengthened. If the same values work then, the lengths were the cause.
 
 use std::collections::HashMap;
@@ -75,8 +75,8 @@ pub fn equalize_lengths(specs: &[TensorSpec], request: &CheckedRequest) -> Optio
     Some((difference, lengthened))
 }
 
-/// The number of an axis, and the declared shape of the inputs among which it is compared. First axes are
-/// compared among all inputs.
+/// Identifies axes whose lengths are compared: those with the same index, in inputs with the same declared shape. For
+/// axis 0 the shape is left empty, so that it is compared across all inputs.
 type Axis<'a> = (usize, &'a [i64]);
 
 /// Axes of a required input whose lengths the request chooses.
@@ -86,7 +86,7 @@ fn open_axes<'a>(spec: &'a TensorSpec, input: &'a CheckedInput) -> impl Iterator
     open.map(|(axis, (_, length))| ((axis, if axis == 0 { &[][..] } else { &spec.shape[..] }), *length))
 }
 
-/// Repeats an input along each axis until it has `shape`, and takes its size from `bytes_left`.
+/// Repeats an input along each axis until it has `shape`, and subtracts its size from `bytes_left`.
 fn repeated(
     data_type: DataType,
     input: &CheckedInput,

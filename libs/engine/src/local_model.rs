@@ -55,7 +55,7 @@ pub struct LocalModel {
     rows_max: usize,
     /// Reason why rows run one by one until the user declares that they are independent.
     undeclared: Option<String>,
-    /// Set if the model declares a single output row, but gave one for each of a few rows.
+    /// Set if the model declares a single output row, but returned one per input row in a trial.
     rows_together: Option<RowBatching>,
     /// Number of sessions that share a batch of a table. Texts take so long that a table of a single batch
     /// would leave the others without work.
@@ -80,18 +80,19 @@ const LEFT_OUT_MAX: usize = 16;
 const REQUESTS_TOGETHER_MAX: usize = 64;
 /// Size of the inputs of a run on the CPU. Intermediate results of this size stay in the cache of a core.
 const CPU_RUN_BYTES: usize = 128 << 10;
-/// A call of a library from Python costs milliseconds, whatever the number of rows.
+/// Size of the inputs of a run of a saved model, which is a file written by a Python library. It is large, because
+/// each call costs milliseconds, whatever the number of rows.
 const SAVED_MODEL_RUN_BYTES: usize = 8 << 20;
-/// Maximum number of threads in the process of a saved model. Its threads wait while it converts rows, so more
-/// processes follow.
+/// Maximum number of threads in the process of a saved model. They are idle while the process converts rows, so further
+/// parallelism comes from more processes.
 const SAVED_MODEL_THREADS_MAX: usize = 4;
 /// Other devices are faster with large runs.
 const DEVICE_RUN_BYTES: usize = 16 << 20;
 /// Maximum number of sessions that share a batch. Each part of a batch has a thread, and a large table has
 /// many batches.
 const SESSIONS_PER_BATCH_MAX: usize = 16;
-/// Maximum number of rows of a batch that a session processes before it gets the next part. Long texts may be
-/// clustered.
+/// Maximum number of rows of a batch that a session processes before it gets the next part. Small parts balance the
+/// work when long texts are next to each other.
 const PART_ROWS_MAX: usize = 512;
 
 impl LocalModel {
@@ -121,13 +122,13 @@ impl LocalModel {
         let is_chain = kind.is_some_and(ModelKind::is_chain);
         let python = if kind.is_some_and(ModelKind::needs_python) { runtime.python() } else { None };
         let declared = max_batch.or_else(|| python?.declared_rows);
-        let is_saved = python.is_some()
+        let is_saved_model = python.is_some()
             && !is_chain
             && matches!(
                 PythonModelFormat::new(path),
                 Ok(Some(PythonModelFormat::File(..) | PythonModelFormat::Steps(_)))
             );
-        let threads = if is_saved { runs.clamp(1, SAVED_MODEL_THREADS_MAX) } else { 1 };
+        let threads = if is_saved_model { runs.clamp(1, SAVED_MODEL_THREADS_MAX) } else { 1 };
         let settings = VersionSettings {
             max_batch: declared.unwrap_or(0),
             threads: threads as u32,
@@ -145,7 +146,7 @@ impl LocalModel {
         // again on their device.
         let (options, mut first, processes) = match inspected.process_bytes() {
             Some(process_bytes) => {
-                // Threads need not import the library again, which takes seconds.
+                // Prefer threads to processes, because each new process takes seconds to import the library.
                 let threads = if inspected.has_own_threads() { threads } else { 1 };
                 let mut options =
                     SessionOptions { threads, ..signature::inspection_options(runtime, path, &settings) };
@@ -178,18 +179,19 @@ impl LocalModel {
                 (options, first, None)
             }
         };
-        // TensorRT would build an engine for that one row.
+        // Skip the one-row trial on TensorRT, which would build an engine just for it. Chains never use TensorRT.
         if is_chain || !matches!(options.device, Device::TensorRt(_)) {
             first.try_on_gpu(runtime, path, FIRST_RUN_TIME_MAX)?;
         }
+        let large_numbers_allowed = false;
         let may_run_together = first.remote().is_none()
             && signature::declares_one_output_row(&first)
-            && trial::run(&mut first, &[], false).influence == RowInfluence::Absent;
+            && trial::run(&mut first, &[], large_numbers_allowed).influence == RowInfluence::Absent;
         let mut idle: Vec<ModelSession> = (1..runs).filter_map(|_| first.another()).collect();
         let sessions_per_batch =
             if first.reads_texts() { SESSIONS_PER_BATCH_MAX.min(idle.len() + 1) } else { 1 };
         let run_bytes = match options.device {
-            Device::Cpu if is_saved && processes.is_some() => SAVED_MODEL_RUN_BYTES,
+            Device::Cpu if is_saved_model && processes.is_some() => SAVED_MODEL_RUN_BYTES,
             Device::Cpu if sessions_per_batch == 1 => CPU_RUN_BYTES,
             _ => DEVICE_RUN_BYTES,
         };
@@ -281,8 +283,7 @@ impl LocalModel {
         self.keeps_lists
     }
 
-    /// Whether the rows of a table may run together. Requests share runs by the signature alone, as in a
-    /// node.
+    /// Whether the rows of a table may run together. Separate requests are batched only if the signature allows it.
     pub fn takes_many_rows(&self) -> bool {
         self.signature.batchable || self.rows_together.as_ref().is_some_and(RowBatching::allows_batching)
     }
@@ -437,8 +438,8 @@ impl LocalModel {
     pub fn infer_all(&self, requests: Vec<ModelInferRequest>) -> Vec<Result<ModelInferResponse, InferError>> {
         let check = |request| self.input_rules.check(&self.name, &self.native, request).map(Arc::new);
         let checked: Vec<Result<Arc<CheckedRequest>, InferError>> = requests.into_iter().map(check).collect();
-        let fitting: Vec<Arc<CheckedRequest>> = checked.iter().flatten().cloned().collect();
-        let together = fitting.chunk_by(|one, next| one.fits_with(next));
+        let valid: Vec<Arc<CheckedRequest>> = checked.iter().flatten().cloned().collect();
+        let together = valid.chunk_by(|one, next| one.fits_with(next));
         let runs = together.flat_map(|requests| {
             let largest = requests.iter().map(|request| request.rows).fold(1, usize::max);
             requests.chunks((self.rows_max / largest).clamp(1, REQUESTS_TOGETHER_MAX))
@@ -503,7 +504,7 @@ impl LocalModel {
         })
     }
 
-    /// Returns `None` after `stop`.
+    /// Runs the requests as one batch. Returns `None` once [`Self::stop`] has been called.
     fn run(&self, requests: &[Arc<CheckedRequest>]) -> Option<Result<RunOutput, RunError>> {
         let mut session = match self.sessions.take()? {
             Ok(session) => session,
@@ -517,11 +518,11 @@ impl LocalModel {
         let has_several_rows = requests.iter().map(|request| request.rows).sum::<usize>() > 1;
         let is_replaced = self.sessions.give_back(session);
         Some(match ran {
-            // The scorer halves a refused run. A single row is not to blame, so it fails the job.
+            // Batch scoring retries an `Invalid` run in halves. If even one row runs out of memory, the job fails.
             Err(error) if error.is_out_of_memory() => {
                 Err(if has_several_rows { RunError::Invalid(error.into_reason()) } else { error })
             }
-            // Rows that raise any exception or end the process are found like those that the model refuses.
+            // An exception or a crash also becomes `Invalid`, so that halving finds the rows that cause it.
             Err(RunError::Failed(reason)) if has_raised || is_replaced => Err(RunError::Invalid(reason)),
             ran => ran,
         })

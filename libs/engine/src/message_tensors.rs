@@ -33,12 +33,12 @@ impl MessageTensor<'_> {
 
 /// The outputs of a response, by name.
 pub fn outputs(response: &ModelInferResponse) -> BTreeMap<&str, MessageTensor<'_>> {
-    let tensor = |(index, output)| {
+    let named_tensor = |(index, output)| {
         let output: &starling_proto::inference::model_infer_response::InferOutputTensor = output;
         let raw = response.raw_output_contents.get(index);
         (output.name.as_str(), tensor(&output.datatype, &output.shape, raw, output.contents.as_ref()))
     };
-    response.outputs.iter().enumerate().map(tensor).collect()
+    response.outputs.iter().enumerate().map(named_tensor).collect()
 }
 
 /// The inputs of a request, in its order.
@@ -70,7 +70,8 @@ pub fn push_input(
         added.contents = Some(typed(data_type, &raw));
     } else {
         if is_typed {
-            // Contents that do not fit become empty, and are refused later.
+            // The new input's type has no typed field, so all inputs become raw. Malformed contents become empty, and
+            // are refused later.
             let all = inputs(request).into_iter().map(|(_, tensor)| tensor.raw.unwrap_or_default());
             request.raw_input_contents = all.collect();
             request.inputs.iter_mut().for_each(|input| input.contents = None);
@@ -90,8 +91,8 @@ pub fn cast_input(request: &mut ModelInferRequest, index: usize, to: DataType) {
     replace_input(request, index, to, raw);
 }
 
-/// Converts the numbers of an input to FP32 or FP64, however large they are, with NaN at the `missing` positions. For any
-/// other type, it stays as it is.
+/// Converts the numbers of an input to FP32 or FP64, however large they are, with NaN at the `missing` positions.
+/// Does nothing if `to` is any other type.
 pub fn round_to_floats(
     request: &mut ModelInferRequest,
     index: usize,
@@ -197,7 +198,8 @@ pub(crate) fn encode(data_type: DataType, contents: &InferTensorContents) -> Opt
         DataType::Fp32 => contents.fp32_contents.iter().for_each(|value| raw.put_f32_le(*value)),
         DataType::Fp64 => contents.fp64_contents.iter().for_each(|value| raw.put_f64_le(*value)),
         DataType::Bytes => {
-            return Some(bytes_elements::join(contents.bytes_contents.iter().map(|element| &element[..])).0);
+            let (joined, _starts) = bytes_elements::join(contents.bytes_contents.iter().map(|element| &element[..]));
+            return Some(joined);
         }
         DataType::Fp16 | DataType::Bf16 => return None,
     }

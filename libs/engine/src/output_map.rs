@@ -55,7 +55,8 @@ enum Written {
 }
 
 impl OutputMap {
-    /// `None` if the model at `path` has no map, or an earlier release has registered it without. Blocking.
+    /// `None` if the model at `path` has no map. Also `None` if the `registered` signature of a stored version does not
+    /// list the mapped outputs, because the release that stored it ignored the map. Blocking.
     pub(crate) fn new(path: &Path, registered: Option<&Signature>) -> Result<Option<Self>, String> {
         let map = read_option(path, OUTPUT_MAP_OPTION).as_ref().map(Self::parse).transpose();
         let Some(registered) = registered else { return map };
@@ -77,10 +78,11 @@ impl OutputMap {
 
     /// Whether some output may be picked by its class.
     pub(crate) fn may_name_classes(&self) -> bool {
-        let element = |mapped: &MappedOutput| {
+        // The model's outputs are not known yet, so `parse` is told that no name is an output.
+        let picks_by_class = |mapped: &MappedOutput| {
             matches!(OutputRef::parse(&mapped.from, |_| false).element, Some(Element::Class(_)))
         };
-        self.0.iter().any(element)
+        self.0.iter().any(picks_by_class)
     }
 
     pub(crate) fn names_classes(&self) -> bool {
@@ -96,7 +98,7 @@ impl OutputMap {
         for mapped in &mut self.0 {
             let reference = OutputRef::parse(&mapped.from, &is_output);
             let is_by_name = matches!(reference.element, Some(Element::Class(_)));
-            // The field of a service may have brackets in its name.
+            // The brackets may be part of a remote service's field name, so leave the reference as it is.
             if is_by_name && !is_output(reference.output) {
                 continue;
             }
@@ -108,7 +110,7 @@ impl OutputMap {
         Ok(self)
     }
 
-    /// The classes of the mapped outputs, if the model's own have these.
+    /// The classes of the mapped outputs, derived from those of the model's `own` outputs.
     pub(crate) fn classes(&self, own: &[OutputClasses]) -> Vec<OutputClasses> {
         let classes_of = |mapped: &MappedOutput| {
             let unknown = || {
@@ -140,8 +142,8 @@ impl OutputMap {
     }
 }
 
-/// The registered signature as the model's own engine sees it. It has no outputs if they are mapped, and the engine then
-/// declares those that it gives at a push. Blocking.
+/// The registered signature as the model's own engine sees it. Mapped outputs are removed from it, so that the engine
+/// declares its own outputs, as it does for a newly pushed version. Blocking.
 pub(crate) fn for_engine<'a>(path: &Path, registered: &'a Signature) -> Cow<'a, Signature> {
     match OutputMap::new(path, Some(registered)) {
         Ok(Some(_)) => Cow::Owned(Signature { outputs: Vec::new(), ..registered.clone() }),
@@ -208,7 +210,7 @@ impl MappedOutput {
         Ok(TensorSpec { name: name.clone(), data_type, shape, optional: false })
     }
 
-    /// Errors contain no output values.
+    /// Computes this output from the model's `own` output. Errors contain no output values.
     pub(crate) fn apply(&self, own: &OutputColumn) -> Result<OutputColumn, String> {
         let from = &self.from;
         let data_type = self.data_type.unwrap_or(own.data_type);

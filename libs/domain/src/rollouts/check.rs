@@ -22,13 +22,13 @@ use crate::models::{TENSOR_NAME_BYTES_MAX, TENSORS_MAX};
 /// Shortest time between two checks by the leader.
 pub const INTERVAL_MIN: Millis = Millis(100);
 pub const WINDOW_MIN: Millis = Millis(1_000);
-/// Decisions are counted up to three seconds after they are made, so the waiting time must be longer.
+/// Decisions are counted up to three seconds after they are made, so `missing.after` must be longer than that.
 pub const MISSING_AFTER_MIN: Millis = Millis(4_000);
 /// Feature level from which A/B tests take `missing`, and gates take the metrics of rankings.
 pub const CLICKS_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// Feature level from which a guardrail takes `missing`.
 pub const EVENT_GUARDRAILS_SINCE: FeatureLevel = FeatureLevel::new(19);
-/// Rewards are counted in units of 2⁻²⁴ and may take 48 bits.
+/// The largest reward, 2²⁴, in millionths. A reward is counted in units of 2⁻²⁴ and must fit in 48 bits.
 const REWARD_MAX: Micro = Micro((1 << 24) * 1_000_000);
 /// Maximum number of labels of one reward.
 pub const LABELS_MAX: usize = 256;
@@ -145,7 +145,8 @@ pub(super) fn checked_arms(
 }
 
 pub(super) fn ready_version(model: &Model, wanted: &VersionRef) -> Result<Ordinal, Rejection> {
-    crate::routes::resolve(model, wanted, true)
+    let must_be_ready = true;
+    crate::routes::resolve(model, wanted, must_be_ready)
 }
 
 fn require_all_traffic_on_stable(model: &Model, route: &Route, spec: &RolloutSpec) -> Result<(), Problem> {
@@ -165,6 +166,7 @@ pub fn check_plan(spec: &RolloutSpec) -> Result<(), (String, SpecProblem)> {
     let name = spec.model.clone();
     let next_ordinal = Ordinal::default();
     let model = Model { id: 0, name, next_ordinal, replicas: 0, idle_millis: 0, versions: OrdMap::new() };
+    // A model without versions skips the signature checks, and this feature level allows every use of `missing`.
     check(&model, spec, EVENT_GUARDRAILS_SINCE)
 }
 
@@ -207,11 +209,11 @@ fn check(model: &Model, spec: &RolloutSpec, level: FeatureLevel) -> Result<(), P
         }
         Strategy::AbTest(experiment) => {
             let path = "spec.strategy.abTest";
-            let none = PartsPerMillion::default();
-            check_arms(model, spec.from, &format!("{path}.arms"), &experiment.arms, none, level)?;
+            let no_floor = PartsPerMillion::default();
+            check_arms(model, spec.from, &format!("{path}.arms"), &experiment.arms, no_floor, level)?;
             check_reward(&format!("{path}.metric"), &experiment.metric)?;
             if level < CLICKS_SINCE {
-                check_units_are_identified(&format!("{path}.metric"), &experiment.metric)?;
+                refuse_missing_option(&format!("{path}.metric"), &experiment.metric)?;
             }
             check_missing(&format!("{path}.metric.missing"), &experiment.metric)?;
             if let Some(missing) = experiment.metric.missing {
@@ -286,8 +288,8 @@ fn check_candidate(
     check_signature(model, stable, to, field, level)
 }
 
-/// Whether callers send the inputs that only the new version takes is checked before the command is proposed,
-/// because it depends on their recent requests and on lookups.
+/// Refuses a version whose signature conflicts with the stable one's. It does not check that callers send newly added
+/// inputs. That depends on recent requests and feature lookups, so it is checked before the command is proposed.
 fn check_signature(
     model: &Model,
     stable: Ordinal,
@@ -434,13 +436,13 @@ fn check_gates(path: &str, spec: &RolloutSpec, gates: &[Gate]) -> Result<(), Pro
 
 /// Name of the measure that the gate needs and the strategy never has; `None` if it has it.
 fn unavailable_measure(test: &GateTest, strategy: &Strategy) -> Option<&'static str> {
-    let copies = match strategy {
+    let has_shadow = match strategy {
         Strategy::BlueGreen { validate, .. } => validate.is_some(),
         Strategy::Shadow { .. } => true,
         Strategy::Canary { .. } | Strategy::AbTest(_) | Strategy::Bandit(_) => false,
     };
     match test {
-        GateTest::Agreement { .. } if !copies => Some("shadow"),
+        GateTest::Agreement { .. } if !has_shadow => Some("shadow"),
         // The responses of a shadow reach no client, so they get no rewards.
         GateTest::RewardDifference { .. } if matches!(strategy, Strategy::Shadow { .. }) => Some("rewards"),
         GateTest::Quality { .. } if matches!(strategy, Strategy::AbTest(_) | Strategy::Bandit(_)) => {
@@ -479,8 +481,8 @@ fn check_missing(path: &str, reward: &Reward) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Refuses `missing` where no decisions are counted by unit.
-fn check_units_are_identified(path: &str, metric: &Reward) -> Result<(), Problem> {
+/// For older feature levels. `missing` needs a count of decisions per unit (such as a user), which they lack.
+fn refuse_missing_option(path: &str, metric: &Reward) -> Result<(), Problem> {
     if metric.missing.is_none() {
         return Ok(());
     }
@@ -504,9 +506,10 @@ fn check_guardrails(
         }
         check_reward(&path, &guardrail.reward)?;
         if level < EVENT_GUARDRAILS_SINCE {
-            check_units_are_identified(&path, &guardrail.reward)?;
+            refuse_missing_option(&path, &guardrail.reward)?;
         }
-        // Requests are counted once, for the test's metric.
+        // Requests are counted only for the primary metric. A guardrail's `missing` reuses that count, so the primary
+        // metric must also set `missing`, with the same `after`.
         if guardrail
             .reward
             .missing

@@ -1,6 +1,7 @@
 //! Commands about rollouts, from users and from the leader's controller, and the events that they cause. A gate is a
 //! condition on a metric that a rollout checks. A held rollout waits for a user. A delta is a node's batch of new
-//! rewards, and a decision is one routed request.
+//! rewards, and a decision is one routed request. A slice is a period whose rewards are summed together. Log time is
+//! the clock that the entries of the Raft log carry.
 
 #![allow(clippy::disallowed_names, reason = "serde binds each field by its released name")]
 
@@ -31,8 +32,8 @@ pub enum RolloutCommand {
     Resume {
         name: RolloutName,
     },
-    /// Approves a stage that waits for it: the stage ends as soon as its gates pass. If the stage does not
-    /// wait for approval, if it is held, or with `full`, it ends now, regardless of the gates.
+    /// Approves a stage that waits for approval; the stage then ends as soon as its gates pass. The stage ends at once,
+    /// regardless of the gates, if it needs no approval, if the rollout is held, or if `full` is set.
     Promote {
         name: RolloutName,
         /// Skips all remaining stages.
@@ -104,7 +105,7 @@ pub enum RolloutCommand {
         winner: Option<Ordinal>,
     },
     RecordFeedback(FeedbackDelta),
-    /// Sent by the leader when a quality gate has enough labels. Only the first one for a gate counts.
+    /// Sent by the leader when a quality gate has enough labels. Only a gate's first verdict counts.
     RecordVerdict {
         name: RolloutName,
         /// The log entry that started the run that was measured.
@@ -153,7 +154,7 @@ pub struct StepHeader {
 impl RolloutCommand {
     /// Feature level from which every member can read the command and the events that it causes.
     pub fn feature_level(&self) -> FeatureLevel {
-        let is_plain = match self {
+        let fits_first_format = match self {
             Self::Start { spec, .. } => return spec.feature_level(),
             Self::Advance { step, .. }
             | Self::RollBack { step }
@@ -168,7 +169,7 @@ impl RolloutCommand {
             Self::Quarantine { .. } => false,
             _ => true,
         };
-        if is_plain { FeatureLevel::new(4) } else { SECOND_FORMAT_SINCE }
+        if fits_first_format { FeatureLevel::new(4) } else { SECOND_FORMAT_SINCE }
     }
 }
 

@@ -1,5 +1,6 @@
-//! Turns commands about rollouts into events or rejections. Pure, and the same on every node. A held rollout waits for
-//! a user. A delta is a node's batch of new rewards, and a slice is a period whose rewards are summed together.
+//! Turns commands about rollouts into events or rejections. Every node computes the same result, without side effects.
+//! A held rollout waits for a user. A delta is a node's batch of new rewards, and a slice is a period whose rewards are
+//! summed together.
 
 use std::sync::Arc;
 
@@ -110,7 +111,7 @@ fn promote(state: &State, name: &RolloutName, full: bool, winner: Option<&Versio
     let stages = rollout.spec.stages();
     let last = stages.len().saturating_sub(1) as u32;
     if rollout.stage >= last {
-        return Ok(last_stage_over(state, rollout, MANUAL_PROMOTION_REASON, &[]));
+        return Ok(finish_after_last_stage(state, rollout, MANUAL_PROMOTION_REASON, &[]));
     }
     if let Some(candidate) = rollout.spec.candidate() {
         require_ready(model_of(state, rollout)?, *candidate)?;
@@ -190,13 +191,13 @@ fn set_arms(state: &State, name: &RolloutName, arms: &[Arm<VersionRef>]) -> Deci
 }
 
 fn drop_learning(state: &State, name: &RolloutName, from: LogTime, to: LogTime) -> DecideResult {
-    let by_decision = state.cluster.feature_level >= BY_DECISION_SINCE;
+    let by_prediction_time = state.cluster.feature_level >= BY_DECISION_SINCE;
     // A finished rollout has merged its slices, so its rewards can no longer be dropped by time.
-    let rollout = if by_decision { unfinished(state, name)? } else { find(state, name)? };
+    let rollout = if by_prediction_time { unfinished(state, name)? } else { find(state, name)? };
     if to < from || to < rollout.started {
         return Ok(vec![]);
     }
-    let slices = if by_decision {
+    let slices = if by_prediction_time {
         slices_to_drop(rollout, from, to, state.cluster.log_time)
     } else {
         Some((rollout.slice_of(from), rollout.slice_of(to)))
@@ -212,8 +213,7 @@ fn drop_learning(state: &State, name: &RolloutName, from: LogTime, to: LogTime) 
     Ok(event(RolloutEvent::RolloutLearningDropped { name, first_slice, last_slice, rewards }))
 }
 
-/// Slices without rewards are included, because rewards of their decisions may still arrive and are not
-/// wanted.
+/// The first and last slice to drop. Empty slices are included, so that rewards that arrive late are dropped too.
 fn slices_to_drop(rollout: &Rollout, from: LogTime, to: LogTime, now: LogTime) -> Option<(u32, u32)> {
     let first = rollout.slice_of(from);
     let last = rollout.slice_of(to.min(now));
@@ -267,8 +267,8 @@ fn publish(state: &State, step: &StepHeader, weights: &Weights) -> DecideResult 
         require_arm(rollout, *ordinal)?;
     }
     let sum_ppm: u64 = weights.iter().map(|(_, weight)| u64::from(weight.get())).sum();
-    let twice = weights.windows(2).any(|pair| matches!(pair, [(version, _), (next, _)] if version == next));
-    if twice || sum_ppm != u64::from(PartsPerMillion::ALL.get()) {
+    let has_duplicate = weights.windows(2).any(|pair| matches!(pair, [(version, _), (next, _)] if version == next));
+    if has_duplicate || sum_ppm != u64::from(PartsPerMillion::ALL.get()) {
         return Err(Rejection::WeightsDoNotSum { model: rollout.spec.model.clone(), sum_ppm });
     }
     require_floor(rollout, bandit, &weights)?;
@@ -285,7 +285,7 @@ fn conclude(state: &State, step: &StepHeader, winner: Option<Ordinal>) -> Decide
         if (rollout.stage as usize) + 1 < rollout.spec.stages().len() {
             return Err(Rejection::StageNotOver { rollout: step.name.clone(), stage: rollout.stage });
         }
-        return Ok(last_stage_over(state, rollout, &step.reason, &step.evidence));
+        return Ok(finish_after_last_stage(state, rollout, &step.reason, &step.evidence));
     }
     require_running(rollout)?;
     let winner = winner.unwrap_or_else(|| rollout.stable());
@@ -308,7 +308,8 @@ fn record_feedback(state: &State, delta: &FeedbackDelta) -> DecideResult {
         let what = "the number of decisions of one delta of rewards".to_owned();
         return Err(Rejection::LimitReached { what, limit: CREDITS_PER_DELTA_MAX as u64 });
     }
-    // A valid successor of a removed node is never refused here: see `succession`.
+    // `home` is the node that made the predictions. The sender must be that node or, once it has been removed, its
+    // successor: see `succession`.
     if let Some(credits) =
         delta.credits.iter().find(|credits| !state.is_responsible_for(delta.node, credits.home))
     {
@@ -393,7 +394,7 @@ fn require_running(rollout: &Rollout) -> Result<(), Rejection> {
     }
 }
 
-/// Checks again with the log's own time, so that a leader whose clock is ahead cannot end a stage early.
+/// Repeats the controller's check with the Raft log's time, so a leader with a fast clock cannot end a stage early.
 fn require_stage_over(state: &State, rollout: &Rollout) -> Result<(), Rejection> {
     require_running(rollout)?;
     let Some(stage) = rollout.current_stage() else { return Ok(()) };
@@ -405,7 +406,7 @@ fn require_stage_over(state: &State, rollout: &Rollout) -> Result<(), Rejection>
     Ok(())
 }
 
-/// If the route has a fence, the next step waits until every node has applied the last one.
+/// False while a route with a fence (an atomic traffic switch) waits for nodes to apply the previous step.
 fn is_settled(state: &State, rollout: &Rollout) -> bool {
     state.routes.get(rollout.spec.model.as_str()).is_none_or(|route| route.is_settled())
 }
@@ -463,7 +464,7 @@ fn model_of<'a>(state: &'a State, rollout: &Rollout) -> Result<&'a Model, Reject
 }
 
 /// Ends the rollout after its last stage. The candidate gets all traffic, unless it was only compared.
-fn last_stage_over(state: &State, rollout: &Rollout, reason: &str, evidence: &[Measure]) -> Vec<Event> {
+fn finish_after_last_stage(state: &State, rollout: &Rollout, reason: &str, evidence: &[Measure]) -> Vec<Event> {
     let promoted =
         |to| finished(&rollout.name, RolloutOutcome::Promoted, all_traffic_to(to), reason, evidence);
     match &rollout.spec.strategy {
@@ -483,7 +484,7 @@ fn last_stage_over(state: &State, rollout: &Rollout, reason: &str, evidence: &[M
     }
 }
 
-/// Retires blue, which was kept loaded for long enough, unless a rule or a shadow needs it.
+/// Retires the old (blue) version of a blue-green rollout, unless a rule, a shadow or prepared weights name it.
 fn retire_blue(state: &State, rollout: &Rollout) -> Option<Event> {
     let model = &rollout.spec.model;
     let blue = rollout.stable();

@@ -23,25 +23,25 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         RolloutEvent::RolloutPaused { name } => {
             let since = state.cluster.log_time;
             let by = context.principal.clone();
-            touch(state, context, name, |rollout| rollout.phase = RolloutPhase::Paused { by, since });
+            revise(state, context, name, |rollout| rollout.phase = RolloutPhase::Paused { by, since });
         }
         RolloutEvent::RolloutResumed { name } => {
             let now = state.cluster.log_time;
-            touch(state, context, name, |rollout| {
+            revise(state, context, name, |rollout| {
                 rollout.stage_since = resumed_since(rollout, now);
                 rollout.phase = RolloutPhase::Running;
             });
         }
         RolloutEvent::RolloutApproved { name } => {
             let now = state.cluster.log_time;
-            touch(state, context, name, |rollout| {
+            revise(state, context, name, |rollout| {
                 rollout.approved = true;
                 rollout.stage_since = now;
             });
         }
         RolloutEvent::RolloutAdvanced { name, stage, weights, reason: _, evidence } => {
             let now = state.cluster.log_time;
-            touch(state, context, name, |rollout| {
+            revise(state, context, name, |rollout| {
                 rollout.stage = *stage;
                 rollout.stage_since = now;
                 rollout.approved = false;
@@ -51,26 +51,27 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             enter_stage(state, context, name, weights);
         }
         RolloutEvent::RolloutHeld { name, reason, evidence } => {
-            touch(state, context, name, |rollout| {
+            revise(state, context, name, |rollout| {
                 rollout.phase = RolloutPhase::Held { reason: reason.clone() };
                 rollout.evidence.clone_from(evidence);
             });
         }
         RolloutEvent::RolloutPublished { name, weights, reason: _, evidence } => {
-            touch(state, context, name, |rollout| rollout.evidence.clone_from(evidence));
+            revise(state, context, name, |rollout| rollout.evidence.clone_from(evidence));
             reweigh(state, context, name, weights);
             let now = state.cluster.log_time;
             let level = state.cluster.feature_level;
-            touch(state, context, name, |rollout| cut_if_moved(rollout, now, level));
+            // A change of the weights may end the current slice early.
+            revise(state, context, name, |rollout| cut_if_moved(rollout, now, level));
         }
         RolloutEvent::RolloutFinished { name, ending, weights, reason, evidence } => {
             let now = state.cluster.log_time;
-            let by_decision = is_by_decision(state);
-            touch(state, context, name, |rollout| {
-                if by_decision {
-                    let separate = if rollout.is_clustered() { 0 } else { SLICES_AFTER_END };
+            let by_prediction_time = uses_prediction_time(state);
+            revise(state, context, name, |rollout| {
+                if by_prediction_time {
+                    let unmerged_slices = if rollout.is_clustered() { 0 } else { SLICES_AFTER_END };
                     let present = rollout.slice_of(now);
-                    rollout.learning.merge_until(present.saturating_sub(separate));
+                    rollout.learning.merge_until(present.saturating_sub(unmerged_slices));
                 }
                 let ending = *ending;
                 let reason = reason.clone();
@@ -79,7 +80,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 rollout.after.clone_from(weights);
                 rollout.evidence.clone_from(evidence);
             });
-            // The weights change last, because decisions from now on do not belong to the rollout.
+            // The weights change last, because predictions from now on do not belong to the rollout.
             reweigh(state, context, name, weights);
             if let Some(model) = state.rollouts.get(name.as_str()).map(|rollout| rollout.spec.model.clone()) {
                 fence::update_stable_version(state, &model);
@@ -88,7 +89,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             }
         }
         RolloutEvent::RolloutArmsSet { name, arms, weights } => {
-            touch(state, context, name, |rollout| {
+            revise(state, context, name, |rollout| {
                 // The user who sets the arms has seen which ones were quarantined.
                 rollout.quarantined.clear();
                 match &mut rollout.spec.strategy {
@@ -100,7 +101,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             reweigh(state, context, name, weights);
         }
         RolloutEvent::RolloutArmsQuarantined { name, arms, weights, reason: _, evidence } => {
-            touch(state, context, name, |rollout| {
+            revise(state, context, name, |rollout| {
                 rollout.quarantined.extend(arms);
                 rollout.evidence.clone_from(evidence);
             });
@@ -108,9 +109,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         }
         RolloutEvent::RolloutLearningDropped { name, first_slice, last_slice, rewards: _ } => {
             let now = state.cluster.log_time;
-            let by_decision = is_by_decision(state);
-            touch(state, context, name, |rollout| {
-                if by_decision && *last_slice >= rollout.slice_of(now) {
+            let by_prediction_time = uses_prediction_time(state);
+            revise(state, context, name, |rollout| {
+                if by_prediction_time && *last_slice >= rollout.slice_of(now) {
                     // Without a new slice, later retractions in the current slice would be subtracted from
                     // valid rewards that are still to arrive.
                     rollout.learning.cut(now);
@@ -120,7 +121,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             });
         }
         RolloutEvent::RolloutMeasured { name, verdict } => {
-            touch(state, context, name, |rollout| rollout.verdicts.push((rollout.stage, *verdict)));
+            revise(state, context, name, |rollout| rollout.verdicts.push((rollout.stage, *verdict)));
         }
         RolloutEvent::FeedbackRecorded { node, sequence, sums, credits, previous: _ } => {
             state.rollouts.set_feedback_mark(*node, *sequence);
@@ -130,7 +131,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
             for credits in credits {
                 state.rollouts.set_credited(credits.home, credits.newest);
             }
-            credit(state, sums);
+            add_rewards(state, sums);
         }
     }
 }
@@ -164,8 +165,8 @@ fn record_traffic_losses(
     }
 }
 
-/// Called when an epoch of a model's route begins. Records it in the rollout that owns the route, with the
-/// same weights or others.
+/// Called when an epoch of a model's route begins. Records it in the rollout that owns the route, whether or not
+/// the weights have changed.
 pub(in super::super) fn epoch_started(state: &mut State, model: &ModelName) {
     let Some(owner) = state.rollouts.owner_of(model) else { return };
     let Some(route) = state.routes.get(model.as_str()) else { return };
@@ -248,7 +249,7 @@ pub(in super::super) fn stage_in_force(state: &mut State, context: &EntryContext
     let Some(owner) = state.rollouts.owner_of(model) else { return };
     let name = owner.name.clone();
     let now = state.cluster.log_time;
-    touch(state, context, &name, |rollout| {
+    revise(state, context, &name, |rollout| {
         rollout.stage_since = now;
         if let RolloutPhase::Paused { since, .. } = &mut rollout.phase {
             *since = now;
@@ -257,8 +258,8 @@ pub(in super::super) fn stage_in_force(state: &mut State, context: &EntryContext
     epoch_started(state, model);
 }
 
-/// Start of the stage after a pause or a hold. A pause does not count. A hold restarts the stage, because the
-/// evidence for which it waited was missing.
+/// The stage's new start time when the rollout resumes. Time spent paused does not count towards the stage. After a
+/// hold (a wait for a user), the stage starts over, because the evidence that it needed was missing.
 fn resumed_since(rollout: &Rollout, now: LogTime) -> LogTime {
     match &rollout.phase {
         RolloutPhase::Paused { since, .. } => {
@@ -270,7 +271,7 @@ fn resumed_since(rollout: &Rollout, now: LogTime) -> LogTime {
 }
 
 /// Changes a rollout, and sets its revision to this log entry.
-fn touch(state: &mut State, context: &EntryContext, name: &RolloutName, change: impl FnOnce(&mut Rollout)) {
+fn revise(state: &mut State, context: &EntryContext, name: &RolloutName, change: impl FnOnce(&mut Rollout)) {
     state.rollouts.update(name, |rollout| {
         rollout.revision = context.log_index;
         change(rollout);
@@ -300,22 +301,22 @@ fn find_or_add_stratum(rollout: &mut Rollout, weights: Weights) -> u32 {
 }
 
 /// Whether a reward belongs to the time of its prediction, and not to that of its arrival.
-fn is_by_decision(state: &State) -> bool {
+fn uses_prediction_time(state: &State) -> bool {
     state.cluster.feature_level >= BY_DECISION_SINCE
 }
 
-/// Adds rewards to their rollouts. Rewards for forgotten runs or epochs are ignored: their sender has already
-/// refused them with the reason, or did not know yet.
-fn credit(state: &mut State, sums: &[RewardSum]) {
+/// Adds rewards to their rollouts. Rewards for runs or epochs that the state no longer holds are ignored. Nodes
+/// refuse such rewards themselves, but the sending node may not have known yet.
+fn add_rewards(state: &mut State, sums: &[RewardSum]) {
     let now = state.cluster.log_time;
-    let by_decision = is_by_decision(state);
+    let by_prediction_time = uses_prediction_time(state);
     for sums in sums.chunk_by(|one, next| one.rollout == next.rollout) {
         let Some(name) = sums.first().map(|sum| &sum.rollout) else { continue };
         state.rollouts.update(name, |rollout| {
-            // A node's log time may be slightly ahead of the log's, but by no more than one slice.
+            // The sender's estimate of the Raft log's time may be slightly ahead, so allow one more slice.
             let newest = rollout.slice_of(now).saturating_add(1);
             for sum in sums.iter().filter(|sum| sum.started_at == rollout.started_at) {
-                let stratum = if by_decision {
+                let stratum = if by_prediction_time {
                     rollout.stratum_at(sum.epoch)
                 } else {
                     rollout.epoch(sum.epoch).map(|known| known.stratum)
@@ -325,7 +326,7 @@ fn credit(state: &mut State, sums: &[RewardSum]) {
                 let slice = sum.slice.clamp(1, newest);
                 let cell = RewardCell { slice, arm: sum.arm, stratum, cluster, metric: sum.metric };
                 rollout.learning.add(cell, sum.totals);
-                if by_decision {
+                if by_prediction_time {
                     rollout.learning.merge_until(slice.saturating_sub(rollout.slices_kept()));
                 }
             }

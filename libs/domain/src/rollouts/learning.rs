@@ -16,8 +16,8 @@ use crate::codec::{Decode, Encode};
 pub const SUMS_PER_DELTA_MAX: usize = 4_096;
 /// Maximum number of recent slices that one rollout keeps separate; older ones are merged into one.
 pub const SLICES_MAX: u32 = 1_024;
-/// Replaces [`SLICES_MAX`] if rewards are summed by cluster of units, for all metrics together. An arm then
-/// has at most 65,536 sums while its weights stay, which is 4 MB of a snapshot.
+/// Replaces [`SLICES_MAX`] if rewards are summed by cluster. All metrics share this limit. While the weights do not
+/// change, an arm then has at most 65,536 sums, which take 4 MB of a snapshot.
 pub const CLUSTERED_SLICES_MAX: u32 = 256;
 /// Recent slices of a finished bandit that stay separate, because older rewards count less. For other
 /// finished rollouts all slices are merged, because their rewards can no longer be dropped.
@@ -142,7 +142,7 @@ impl Learning {
         self.newest_slice
     }
 
-    /// Marks a slice as seen, for snapshots.
+    /// Raises `newest_slice` to `slice` without merging older slices.
     pub(crate) fn see_slice(&mut self, slice: u32) {
         self.newest_slice = self.newest_slice.max(slice);
     }
@@ -152,7 +152,7 @@ impl Learning {
         &self.dropped
     }
 
-    /// Marks a span as dropped, for snapshots and for dropping.
+    /// Marks a span as dropped, so that late rewards for it are ignored. Spans that overlap or touch are joined.
     pub(crate) fn refuse_slices(&mut self, first: u32, last: u32) {
         if first > last {
             return;
@@ -185,7 +185,7 @@ impl Learning {
         self.cuts.partition_point(|cut| *cut <= then) as u32
     }
 
-    /// The last cut until `then`, and the first one after it.
+    /// The last cut at or before `then`, and the first one after it.
     pub(super) fn cuts_around(&self, then: LogTime) -> (Option<LogTime>, Option<LogTime>) {
         let (before, after) = self.cuts.split_at(self.cuts_until(then) as usize);
         (before.last().copied(), after.first().copied())
@@ -193,7 +193,7 @@ impl Learning {
 
     /// Adds to a cell. Cells with only zeroes are removed.
     pub(crate) fn add(&mut self, cell: RewardCell, totals: RewardTotals) {
-        self.see_and_merge(cell.slice);
+        self.advance_and_merge(cell.slice);
         if self.dropped.iter().any(|(first, last)| (*first..=*last).contains(&cell.slice)) {
             return;
         }
@@ -203,12 +203,12 @@ impl Learning {
     /// Merges this slice and all before it, and later also rewards that arrive for them.
     pub(super) fn merge_until(&mut self, slice: u32) {
         if slice > 0 {
-            // Merging follows `SLICES_MAX` behind the newest slice, so that slice is moved forward.
-            self.see_and_merge(slice.saturating_add(SLICES_MAX));
+            // A slice is merged once it is `SLICES_MAX` behind `newest_slice`, so move `newest_slice` that far ahead.
+            self.advance_and_merge(slice.saturating_add(SLICES_MAX));
         }
     }
 
-    fn see_and_merge(&mut self, slice: u32) {
+    fn advance_and_merge(&mut self, slice: u32) {
         let merged_before = self.newest_merged();
         self.see_slice(slice);
         if self.newest_merged() > merged_before {
@@ -216,7 +216,7 @@ impl Learning {
         }
     }
 
-    /// Sets sums without merging, for snapshots.
+    /// Restores a cell from a snapshot, without merging slices.
     pub(crate) fn restore(&mut self, cell: RewardCell, totals: RewardTotals) {
         self.add_as_is(cell, totals);
     }
@@ -250,8 +250,8 @@ impl Learning {
     /// First and last of these slices that can still be dropped. `None` if all of them were merged or dropped
     /// already.
     pub(super) fn still_to_drop(&self, first: u32, last: u32) -> Option<(u32, u32)> {
-        let all_merged = *self.droppable_slices(first, last).start() == 0;
-        let first = if all_merged { first } else { first.max(self.newest_merged() + 1) };
+        let covers_merged_slices = *self.droppable_slices(first, last).start() == 0;
+        let first = if covers_merged_slices { first } else { first.max(self.newest_merged() + 1) };
         let is_dropped = self.dropped.iter().any(|(from, to)| *from <= first && last <= *to);
         (first <= last && !is_dropped).then_some((first, last))
     }
@@ -259,8 +259,8 @@ impl Learning {
     /// Range of cells for these slices. Merged slices can only be dropped together, so slice 0 is included
     /// only if the span covers all of them.
     fn droppable_slices(&self, first: u32, last: u32) -> RangeInclusive<u32> {
-        let all_merged = first <= 1 && last >= self.newest_merged();
-        if all_merged { 0..=last } else { first..=last }
+        let covers_merged_slices = first <= 1 && last >= self.newest_merged();
+        if covers_merged_slices { 0..=last } else { first..=last }
     }
 
     fn add_as_is(&mut self, cell: RewardCell, totals: RewardTotals) {
@@ -288,12 +288,12 @@ impl Learning {
 
     fn merge_old(&mut self) {
         let newest_merged = self.newest_merged();
-        let first = |cells: &OrdMap<RewardCell, RewardTotals>| {
-            let distinct =
+        let oldest_unmerged = |cells: &OrdMap<RewardCell, RewardTotals>| {
+            let lowest_unmerged =
                 RewardCell { slice: 1, arm: Ordinal::new(0), stratum: 0, cluster: 0, metric: PRIMARY };
-            cells.range(distinct..).next().map(|(cell, totals)| (*cell, *totals))
+            cells.range(lowest_unmerged..).next().map(|(cell, totals)| (*cell, *totals))
         };
-        while let Some((cell, totals)) = first(&self.cells).filter(|(cell, _)| cell.slice <= newest_merged) {
+        while let Some((cell, totals)) = oldest_unmerged(&self.cells).filter(|(cell, _)| cell.slice <= newest_merged) {
             self.cells.remove(&cell);
             self.add_as_is(RewardCell { slice: 0, ..cell }, totals);
         }

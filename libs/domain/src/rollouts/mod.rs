@@ -66,11 +66,11 @@ pub const ACTIVE_MAX: usize = 10_000;
 /// Number of finished rollouts that count as recent, and the most that one model keeps. The event history has
 /// all of them.
 pub const FINISHED_KEPT_MAX: usize = 1_000;
-/// Feature level from which a finished rollout that is no longer recent stays as long as one of its candidates.
+/// Feature level from which a finished rollout that is no longer recent is kept while one of its candidates exists.
 pub const DECISIONS_KEPT_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// Maximum number of epochs of one rollout whose decisions can still be credited.
 pub const EPOCHS_KEPT_MAX: usize = 256;
-/// Maximum number of intervals in the tables of these epochs together, so that a thousand bandits fit into
+/// Maximum number of intervals in all ownership tables of a rollout's epochs, so that a thousand bandits fit into
 /// memory and into a snapshot. The newest epoch is always kept.
 pub const INTERVALS_KEPT_MAX: usize = 8_192;
 /// Maximum number of distinct weights that one experiment may have.
@@ -78,10 +78,10 @@ pub const STRATA_MAX: usize = 256;
 /// Maximum number of measurements that one step may cite.
 pub const EVIDENCE_MAX: usize = 64;
 /// Feature level from which plans and steps have their second format, a single arm can be quarantined, and
-/// blue is retired.
+/// a blue-green rollout retires the old version when it ends.
 pub const SECOND_FORMAT_SINCE: FeatureLevel = FeatureLevel::new(5);
 /// Feature level from which deltas of rewards name their decisions, so that another node can take over from a
-/// removed one.
+/// removed one. That node is called its successor.
 pub const SUCCESSORS_SINCE: FeatureLevel = FeatureLevel::new(6);
 /// Feature level from which a reward belongs to the time of its decision, whenever it arrives. Decision ids
 /// contain that time, a bandit takes rewards of all its epochs, and rewards that were dropped for a time stay
@@ -225,8 +225,8 @@ impl Rollout {
         self.spec.from
     }
 
-    /// Salt for the traffic assignment of this run. A purpose is added to it: one hash decides whether a
-    /// request takes part, another one decides its arm.
+    /// Salt for the traffic assignment of this run. Two hashes are derived from it: one decides whether a request
+    /// takes part, and the other decides its arm.
     pub fn salt(&self) -> String {
         format!("{}@{}", self.name, self.started_at)
     }
@@ -316,7 +316,7 @@ impl Rollout {
         match &self.spec.strategy {
             Strategy::Bandit(bandit) => {
                 let half_life = bandit.half_life.map_or(HOUR * 8, |half_life| half_life.0);
-                // A slice is at most a quarter of the waiting time. This separates decisions that still wait
+                // A slice is at most a quarter of `missing.after`. This separates decisions that still wait
                 // for a reward from those that have waited long enough.
                 let waiting = bandit.reward.missing.map_or(HOUR, |missing| missing.after.0 / 4);
                 Millis((half_life / 8).min(waiting).clamp(1_000, HOUR))
@@ -355,16 +355,16 @@ impl Rollout {
     /// Number of slices that are kept separate, whatever they hold. It is smaller if rewards are summed by
     /// cluster and there are several metrics, because each slice then has many sums.
     fn slices_kept(&self) -> u32 {
-        let further = match &self.spec.strategy {
+        let extra_metrics = match &self.spec.strategy {
             Strategy::AbTest(experiment) => {
                 experiment.guardrails.len() as u32 + u32::from(experiment.metric.missing.is_some())
             }
             _ => 0,
         };
-        if self.is_clustered() { CLUSTERED_SLICES_MAX / (1 + further) } else { SLICES_MAX }
+        if self.is_clustered() { CLUSTERED_SLICES_MAX / (1 + extra_metrics) } else { SLICES_MAX }
     }
 
-    /// Set for an A/B test in which predictions without a reward count. Each is then counted with its unit and time.
+    /// An A/B test's default reward for decisions that get none. If set, decisions are counted by unit and time.
     pub fn missing_by_unit(&self) -> Option<spec::MissingReward> {
         if let Strategy::AbTest(experiment) = &self.spec.strategy { experiment.metric.missing } else { None }
     }
@@ -377,8 +377,7 @@ impl Rollout {
         }
     }
 
-    /// Whether rewards are summed by cluster of units, which the estimate of the variance needs. Bandits do
-    /// without.
+    /// Whether rewards are summed by cluster of units, which the estimate of the variance needs.
     pub fn is_clustered(&self) -> bool {
         !matches!(self.spec.strategy, Strategy::Bandit(_))
     }
@@ -462,8 +461,8 @@ impl Rollouts {
         self.feedback_marks.insert(node, mark);
     }
 
-    /// No decision of this node after the returned one has been rewarded. `None` means unknown: since
-    /// [`SUCCESSORS_SINCE`] the node has sent no rewards, or it left before.
+    /// The newest decision made by node `home` that may have been rewarded. `None` means unknown: the node has sent no
+    /// rewards since the cluster reached [`SUCCESSORS_SINCE`], or it left before then.
     pub fn newest_credited(&self, home: NodeId) -> Option<DecisionNumber> {
         self.credited.get(&home).copied()
     }
@@ -515,7 +514,7 @@ impl Rollouts {
         }
     }
 
-    /// Copies the rollout before the change only if another holder still uses it.
+    /// Applies `change` to the rollout, and updates `owners` and `finished` if the rollout is over.
     fn update(&mut self, name: &RolloutName, change: impl FnOnce(&mut Rollout)) {
         let Some(shared) = self.by_name.get_mut(name) else { return };
         let was_over = shared.is_over();
@@ -543,7 +542,7 @@ impl Rollouts {
         }
     }
 
-    /// Called when no node is responsible for this one any more.
+    /// Called when the removed node `home` no longer has a successor.
     pub(super) fn forget_credited(&mut self, home: NodeId) {
         self.credited.remove(&home);
     }

@@ -1,4 +1,4 @@
-//! The verdicts of gates on model quality. Each is made once and kept in the log, because a leader that measured again
+//! The verdicts of gates on model quality. Each is made once and kept in the Raft log, because measuring again
 //! would give a bad candidate another chance. A gate is a condition on a metric that a rollout checks.
 
 use serde::Serialize;
@@ -56,7 +56,7 @@ impl GateMetric {
         ("hitRate", Self::HitRate),
     ];
 
-    /// The metric's number in the admin API. All custom metrics have the one after [`Self::ALL`].
+    /// The metric's number in the admin API. All custom metrics share the number that follows the built-in ones.
     pub fn number(self) -> usize {
         Self::ALL.iter().position(|(_, metric)| *metric == self).unwrap_or(Self::ALL.len())
     }
@@ -109,7 +109,7 @@ pub struct QualityVerdict {
 }
 
 impl Rollout {
-    /// Equal gates share the index of the first.
+    /// The gate's index among all gates of the plan. Equal gates share the index of the first of them.
     pub fn index_of(&self, gate: &Gate) -> Option<u32> {
         (0..).zip(self.spec.gates()).find(|(_, known)| *known == gate).map(|(index, _)| index)
     }
@@ -137,7 +137,7 @@ pub(super) fn record(
             found: rollout.started_at,
         });
     }
-    let is_open = rollout.spec.gates().nth(verdict.gate as usize).is_some()
+    let awaits_verdict = rollout.spec.gates().nth(verdict.gate as usize).is_some()
         && rollout.verdicts.iter().all(|(_, known)| known.gate != verdict.gate);
-    Ok(if is_open { event(RolloutEvent::RolloutMeasured { name: name.clone(), verdict }) } else { vec![] })
+    Ok(if awaits_verdict { event(RolloutEvent::RolloutMeasured { name: name.clone(), verdict }) } else { vec![] })
 }

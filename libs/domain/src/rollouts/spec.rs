@@ -1,6 +1,7 @@
 //! The plan of a rollout: its strategy, its gates, and the reaction to gates that fail or stay inconclusive.
 //!
-//! `V` identifies a version: a reference as users write it, an ordinal once the plan is accepted.
+//! `V` identifies a version: a reference as users write it, an ordinal once the plan is accepted. A gate is a condition
+//! on a metric. A decision is one routed request. Log time is the clock that the entries of the Raft log carry.
 
 use std::str::FromStr;
 
@@ -22,6 +23,7 @@ pub const WEBHOOKS_MAX: usize = 8;
 /// Maximum number of bytes in the URL of a webhook.
 pub const WEBHOOK_BYTES_MAX: usize = 1_024;
 pub const GUARDRAILS_MAX: usize = 16;
+/// The default for [`Gate::window`].
 pub const GATE_WINDOW: Millis = Millis::from_secs(300);
 /// Maximum number of characters in the description of a rollout.
 pub const DESCRIPTION_CHARACTERS_MAX: usize = 1_000;
@@ -517,7 +519,7 @@ impl<V> RolloutSpec<V> {
         if let Strategy::AbTest(experiment) = &self.strategy { &experiment.guardrails } else { &[] }
     }
 
-    /// Feature level from which every member can read the plan.
+    /// Feature level from which every member can read the plan. The newest features are checked first.
     pub fn feature_level(&self) -> FeatureLevel {
         if let Strategy::BlueGreen { validate: Some(validation), .. } | Strategy::Shadow { validation, .. } =
             &self.strategy
@@ -561,8 +563,8 @@ impl<V> RolloutSpec<V> {
             }
             Strategy::BlueGreen { .. } | Strategy::Canary { .. } | Strategy::Shadow { .. } => false,
         };
-        let missing = self.reward().is_some_and(|reward| reward.missing.is_some());
-        !has_added_fields && !missing && self.gates().all(|gate| gate.window == GATE_WINDOW)
+        let has_default_reward = self.reward().is_some_and(|reward| reward.missing.is_some());
+        !has_added_fields && !has_default_reward && self.gates().all(|gate| gate.window == GATE_WINDOW)
     }
 
     pub fn strategy_name(&self) -> &'static str {
@@ -577,7 +579,7 @@ impl<V> RolloutSpec<V> {
 
     /// Converts every version with `look_up`. Returns the first error.
     pub fn resolved<W, E>(&self, mut look_up: impl FnMut(&V) -> Result<W, E>) -> Result<RolloutSpec<W>, E> {
-        let mut arms = |arms: &[Arm<V>]| -> Result<Vec<Arm<W>>, E> {
+        let mut resolve_arms = |arms: &[Arm<V>]| -> Result<Vec<Arm<W>>, E> {
             arms.iter()
                 .map(|arm| {
                     let version = look_up(&arm.version)?;
@@ -587,7 +589,7 @@ impl<V> RolloutSpec<V> {
         };
         let strategy = match &self.strategy {
             Strategy::AbTest(experiment) => Strategy::AbTest(Experiment {
-                arms: arms(&experiment.arms)?,
+                arms: resolve_arms(&experiment.arms)?,
                 metric: experiment.metric.clone(),
                 alpha: experiment.alpha,
                 correction: experiment.correction,
@@ -598,7 +600,7 @@ impl<V> RolloutSpec<V> {
                 guardrails: experiment.guardrails.clone(),
             }),
             Strategy::Bandit(bandit) => Strategy::Bandit(Bandit {
-                arms: arms(&bandit.arms)?,
+                arms: resolve_arms(&bandit.arms)?,
                 policy: bandit.policy,
                 reward: bandit.reward.clone(),
                 floor: bandit.floor,

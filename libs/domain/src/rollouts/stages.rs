@@ -25,7 +25,7 @@ pub struct Stage {
     pub kind: StageKind,
     /// Weights sorted by ordinal, without zeroes. They sum to 100%.
     pub weights: Vec<(Ordinal, PartsPerMillion)>,
-    /// Shadow that is added to the route's own.
+    /// Sends copies of requests to the candidate, in addition to any shadows that the route has.
     pub shadow: Option<Shadow>,
     /// Shortest duration of the stage.
     pub hold: Millis,
@@ -33,7 +33,7 @@ pub struct Stage {
     pub min_requests: u64,
     /// If true, a user must approve the end of the stage.
     pub until_approved: bool,
-    /// Gates of this stage, in addition to the rollout's own.
+    /// Gates (conditions on metrics) of this stage, in addition to the rollout's own.
     pub gates: Vec<Gate>,
 }
 
@@ -122,7 +122,7 @@ pub(super) fn weights_of(arms: &[Arm]) -> Vec<(Ordinal, PartsPerMillion)> {
     weights
 }
 
-/// Weights of the candidate and the stable version.
+/// Gives the weight `candidate` to version `to`, and the rest to the stable version `from`.
 fn split(from: Ordinal, to: Ordinal, candidate: PartsPerMillion) -> Vec<(Ordinal, PartsPerMillion)> {
     let mut weights = vec![(from, candidate.rest()), (to, candidate)];
     weights.retain(|(_, weight)| weight.get() > 0);

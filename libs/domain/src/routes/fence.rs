@@ -1,6 +1,6 @@
 //! Atomic traffic switches (fences). New weights are prepared on every node before they take effect on any.
-//! The log records the point from which no node applies older ones. A partitioned node follows the fence's
-//! policy.
+//! A change is settled once the Raft log records that no node routes by older weights. A partitioned node, whose lease
+//! has run out, is cut off and follows the fence's [`WhenCutOff`] policy.
 //!
 //! The leader's controller finds out which nodes have acknowledged what, and whose lease has run out. This
 //! module only applies the result.
@@ -14,7 +14,7 @@ use super::super::{
 use super::{Route, RouteEvent, set_weights};
 use crate::codec::{Decode, Encode};
 
-/// Maximum number of awaited nodes that one entry names. There may be more of them.
+/// Maximum number of nodes that one event lists as delaying a switch. Further nodes are left out.
 pub const AWAITED_MAX: usize = 16;
 pub const REASON_CHARACTERS_MAX: usize = 300;
 
@@ -168,7 +168,7 @@ impl Route {
         self.fence.as_ref().map_or(epoch, |fence| epoch.max(fence.since))
     }
 
-    /// Whether every node applies the route as it is, if its fence demands that.
+    /// Whether the newest change is settled and no weights are pending. Always true for a route without a fence.
     pub fn is_settled(&self) -> bool {
         let newest = self.newest_change();
         self.fence.as_ref().is_none_or(|fence| fence.prepared.is_none() && fence.settled >= newest)
@@ -238,7 +238,7 @@ fn is_rollback(route: &Route, fence: &Fence, weights: &Weights) -> bool {
 pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &FenceEvent) {
     match event {
         FenceEvent::RouteFenced { model, when_cut_off } => {
-            let owner = state.rollouts.owner_of(model).map(|rollout| rollout.stable());
+            let rollout_stable = state.rollouts.owner_of(model).map(|rollout| rollout.stable());
             update(state, model, |route| {
                 let since = context.log_index;
                 route.fence = when_cut_off.map(|when_cut_off| match route.fence.take() {
@@ -247,7 +247,7 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &FenceEve
                         when_cut_off,
                         since,
                         settled: LogIndex::new(0),
-                        stable: owner.unwrap_or_else(|| heaviest(&route.weights)),
+                        stable: rollout_stable.unwrap_or_else(|| heaviest(&route.weights)),
                         prepared: None,
                         waits_for: Vec::new(),
                     },
@@ -260,12 +260,12 @@ pub(super) fn evolve(state: &mut State, context: &EntryContext, event: &FenceEve
             rollouts::stage_in_force(state, context, model);
         }
         FenceEvent::RouteSettled { model, at, witnesses: _ } => {
-            let is_owned = state.rollouts.owner_of(model).is_some();
+            let has_active_rollout = state.rollouts.owner_of(model).is_some();
             update(state, model, |route| {
                 let Some(fence) = &mut route.fence else { return };
                 fence.settled = *at;
                 fence.waits_for.clear();
-                if !is_owned {
+                if !has_active_rollout {
                     fence.stable = heaviest(&route.weights);
                 }
             });

@@ -1,6 +1,6 @@
-//! Decides which version of a model serves a request. Rules are tried first, then the weights with the
-//! buckets that they own. Shadows get copies, and their responses reach no client. With a fence, a change
-//! takes effect on all nodes or on none.
+//! Decides which version of a model serves a request. Rules are tried first. Otherwise the request is hashed to a
+//! bucket; each version owns buckets in proportion to its weight. Shadows get copies of requests, and their responses
+//! reach no client. With a fence, a change takes effect on all nodes or on none. An epoch is a revision of a route.
 
 pub mod declared;
 pub mod fence;
@@ -240,7 +240,8 @@ fn resolved_rules(model: &Model, rules: &[Rule<VersionRef>]) -> Result<Vec<Rule>
         if resolved.iter().any(|other| other.name == rule.name) {
             return Err(Rejection::RuleNamedTwice { model: model.name.clone(), rule: rule.name.clone() });
         }
-        resolved.push(rule.for_version(resolve(model, &rule.version, true)?));
+        let must_be_ready = true;
+        resolved.push(rule.for_version(resolve(model, &rule.version, must_be_ready)?));
     }
     Ok(resolved)
 }
@@ -256,7 +257,8 @@ fn resolved_shadows(model: &Model, shadows: &[Shadow<VersionRef>]) -> Result<Vec
             outputs,
             COMPARED_OUTPUTS_MAX,
         )?;
-        let ordinal = resolve(model, &shadow.version, true)?;
+        let must_be_ready = true;
+        let ordinal = resolve(model, &shadow.version, must_be_ready)?;
         if resolved.iter().any(|other| other.version == ordinal) {
             return Err(named_twice(&model.name, &shadow.version));
         }
@@ -283,17 +285,17 @@ fn check_epoch(
     }
 }
 
-/// Returns the ordinal of an existing version. With `is_for_requests`, the version must also be ready.
+/// Returns the ordinal of an existing version. With `must_be_ready`, the version must also be ready.
 pub(crate) fn resolve(
     model: &Model,
     wanted: &VersionRef,
-    is_for_requests: bool,
+    must_be_ready: bool,
 ) -> Result<Ordinal, Rejection> {
     let version = model.version(wanted).ok_or_else(|| Rejection::UnknownVersion {
         model: model.name.clone(),
         version: wanted.to_string(),
     })?;
-    if is_for_requests && version.phase != Phase::Ready {
+    if must_be_ready && version.phase != Phase::Ready {
         let model = model.name.clone();
         let label = version.label.clone();
         return Err(Rejection::VersionNotReady { model, label });
@@ -344,7 +346,8 @@ pub(super) fn set_weights(
     model: &ModelName,
     weights: &[(Ordinal, PartsPerMillion)],
 ) {
-    // While a rollout owns the route, the loss of traffic is recorded only when the rollout ends.
+    // Mark the versions that lose all their traffic, and clear the mark of those that get traffic. While a rollout owns
+    // the route, losses are recorded only when the rollout ends.
     let before = match state.routes.get(model.as_str()) {
         Some(route) if state.rollouts.owner_of(model).is_none() => route.weights.clone(),
         _ => Vec::new(),
@@ -379,5 +382,6 @@ pub(super) fn set_weights(
         }
     };
     state.routes.insert(model.clone(), route);
-    declared::weights_changed(state, model, false);
+    let is_promotion = false;
+    declared::weights_changed(state, model, is_promotion);
 }

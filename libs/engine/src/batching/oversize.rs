@@ -68,7 +68,8 @@ impl<'a> SplitRequest<'a> {
                 }
                 (InputData::Packed(packing, raw), _) => {
                     let elements = bytes_elements::slices(raw).skip(rows.start).take(rows.len());
-                    InputData::Packed(*packing, bytes_elements::join(elements).0)
+                    let (packed_rows, ..) = bytes_elements::join(elements);
+                    InputData::Packed(*packing, packed_rows)
                 }
                 (InputData::Absent, _) => InputData::Absent,
                 (InputData::Typed(contents), _) => {
@@ -80,6 +81,7 @@ impl<'a> SplitRequest<'a> {
         };
         // The response to the first part becomes the response to the whole request, and repeats the id.
         let id = if rows.start == 0 { original.id.clone() } else { String::new() };
+        // The request's parameters, if any, follow the signature's inputs as one JSON input. Every part gets them.
         let parameters = parameters_json(self.row_starts.len(), original).map(|json| CheckedInput {
             shape: Vec::new(),
             elements: 1,
@@ -198,7 +200,7 @@ fn align_extras(parts: &mut [ModelInferResponse], part_rows: &[usize]) -> Result
             let (output, raw) = match part.outputs.iter().position(|own| own.name == extra.name) {
                 Some(at) => (part.outputs.remove(at), is_raw.then(|| part.raw_output_contents.remove(at))),
                 None => {
-                    // One empty string per row, which is only its 4-byte length.
+                    // Extra outputs hold strings. Each row gets an empty one, which is only its 4-byte length.
                     let raw = Bytes::from(vec![0; 4 * rows]);
                     let contents = (!is_raw).then(|| typed(DataType::Bytes, &raw));
                     let mut output =

@@ -1,7 +1,7 @@
-//! Joins requests of one row into a request of many, and takes rows out of such a request and its response. Pure.
+//! Joins requests of one row into a request of many, and takes rows out of such a request and its response.
 //!
-//! All contents are raw. The positions of missing values follow their rows, and any other parameter of a tensor
-//! holds for each row.
+//! Tensor contents are handled as raw bytes. A parameter that lists the positions of missing values is renumbered when
+//! rows move. Every other parameter of a tensor is copied unchanged.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -30,8 +30,8 @@ struct Column {
 }
 
 impl Column {
-    /// Takes the positions of missing values out of `parameters`. `None` unless the tensor has exactly these
-    /// rows.
+    /// Takes the positions of missing values out of `parameters`. Returns `None` unless the tensor is well formed and
+    /// has exactly `rows` rows, which are not empty.
     fn new(
         datatype: &str,
         shape: &[i64],
@@ -85,7 +85,7 @@ impl Column {
     }
 }
 
-/// Maximum number of bytes that repeating may add to a request.
+/// Maximum number of bytes that broadcasting single rows may add to a request.
 const REPEATED_BYTES_MAX: usize = 64 << 20;
 
 /// The row count to broadcast to, if some of the selected inputs have one row and the others share a larger
@@ -106,16 +106,16 @@ pub fn rows_with_single(
         .then_some(rows as usize)
 }
 
-/// Broadcasts the selected single-row inputs to this number of rows. Malformed inputs are left for the version to
-/// report.
+/// Broadcasts the selected single-row inputs to this number of rows. Malformed inputs are skipped, since the model
+/// version reports them when it validates the request.
 pub fn repeat_single_rows(
     request: &mut ModelInferRequest,
     rows: usize,
-    is_wanted: impl Fn(&InferInputTensor) -> bool,
+    is_selected: impl Fn(&InferInputTensor) -> bool,
 ) -> Result<(), InferError> {
     let mut bytes_left = REPEATED_BYTES_MAX;
     for index in 0..request.inputs.len() {
-        let is_single = request.inputs[index].shape.first() == Some(&1) && is_wanted(&request.inputs[index]);
+        let is_single = request.inputs[index].shape.first() == Some(&1) && is_selected(&request.inputs[index]);
         let Some(raw) = is_single.then(|| message_tensors::input(request, index).raw).flatten() else {
             continue;
         };
@@ -135,9 +135,9 @@ pub fn keep_rows(
     response: &mut ModelInferResponse,
     row_count: usize,
     rows: &[usize],
-    is_wanted: impl Fn(&str) -> bool,
+    is_selected: impl Fn(&str) -> bool,
 ) {
-    for (index, output) in response.outputs.iter_mut().enumerate().filter(|(_, it)| is_wanted(&it.name)) {
+    for (index, output) in response.outputs.iter_mut().enumerate().filter(|(_, it)| is_selected(&it.name)) {
         let InferOutputTensor { datatype, shape, parameters, contents, .. } = output;
         let encode_typed = || message_tensors::encode(DataType::from_name(datatype)?, contents.as_ref()?);
         let Some(raw) = response.raw_output_contents.get(index).cloned().or_else(encode_typed) else {
@@ -145,6 +145,7 @@ pub fn keep_rows(
         };
         let raw = match Column::new(datatype, shape, raw, parameters, row_count) {
             Some(column) => column.take(rows, shape, parameters),
+            // The rows have no elements, so only the shape changes.
             None if shape.first() == Some(&(row_count as i64)) && shape.contains(&0) => {
                 shape[0] = rows.len() as i64;
                 continue;
@@ -211,7 +212,8 @@ pub struct ResponseRows {
 }
 
 impl ResponseRows {
-    /// `None` also if it has extra outputs, because those may belong to only some of its rows.
+    /// `None` unless each output has raw contents and `rows` rows. Also `None` if there are extra outputs (ones that
+    /// the signature does not list), because those may belong to only some of the rows.
     pub fn new(mut frame: ModelInferResponse, rows: usize) -> Option<Self> {
         let raw = std::mem::take(&mut frame.raw_output_contents);
         if raw.len() != frame.outputs.len()
@@ -239,17 +241,17 @@ impl ResponseRows {
     }
 }
 
-/// Whether both have one row in the same inputs, so that [`join`] takes them.
+/// Whether both requests have the same inputs, each with a single row, so that [`join`] accepts them.
 pub fn are_compatible(one: &ModelInferRequest, other: &ModelInferRequest) -> bool {
-    let is_within = |some: &Parameters, all: &Parameters| {
+    let is_subset = |some: &Parameters, all: &Parameters| {
         some.iter().all(|(name, value)| name == MISSING_PARAMETER || all.get(name) == Some(value))
     };
     let is_similar = |(one, other): (&InferInputTensor, &InferInputTensor)| {
         one.shape.first() == Some(&1)
             && !one.shape.contains(&0)
             && (&one.name, &one.datatype, &one.shape) == (&other.name, &other.datatype, &other.shape)
-            && is_within(&one.parameters, &other.parameters)
-            && is_within(&other.parameters, &one.parameters)
+            && is_subset(&one.parameters, &other.parameters)
+            && is_subset(&other.parameters, &one.parameters)
     };
     one.inputs.len() == other.inputs.len() && one.inputs.iter().zip(&other.inputs).all(is_similar)
 }
@@ -261,6 +263,7 @@ pub fn group_rows(requests: &[ModelInferRequest], indexes: impl Iterator<Item = 
     let is_row = |index: &usize| {
         let request = &requests[*index];
         let has_contents = |at| message_tensors::input(request, at).raw.is_some();
+        // A request is compatible with itself if each of its inputs has a single, non-empty row.
         request.raw_input_contents.len() == request.inputs.len()
             && are_compatible(request, request)
             && (0..request.inputs.len()).all(has_contents)

@@ -9,7 +9,7 @@ use crate::tensor::columns_out::OutputColumn;
 
 /// Largest difference that counts as rounding, as a fraction of the largest number of an output. Kernels may
 /// sum in another order if the number of rows changes. The limit refers to the largest number, because sums
-/// that cancel out have larger errors of their own.
+/// that nearly cancel out have large errors relative to their own size.
 const ROUNDING_MAX: f64 = 1e-5;
 /// The same limit for FP16 and BF16, which are rounded after every operator.
 const HALF_ROUNDING_MAX: f64 = 2e-2;
@@ -92,9 +92,8 @@ impl RowInfluence {
         if other > self { other } else { self }
     }
 
-    /// Whether requests may be batched, and a notice for the user who pushes the version. Settings that only
-    /// make sense with batching declare that rows may run together. They are trusted unless a trial shows
-    /// different predictions.
+    /// Whether requests may be batched, and a notice for the user who pushes the version. A user who sets a batch size
+    /// or a queue delay declares that rows may run together. That is trusted unless a trial shows `Gross` influence.
     pub(crate) fn batching_verdict(self, settings: &VersionSettings) -> (bool, Option<String>) {
         if settings.batching_disabled {
             return (self == Self::Absent, None);
@@ -103,9 +102,9 @@ impl RowInfluence {
         let found = match self {
             Self::Absent => return (true, None),
             Self::Unknown => "no trial could show that rows are independent of each other".to_owned(),
-            Self::Slight(part) => format!(
+            Self::Slight(fraction) => format!(
                 "rows that run together change each other's numbers by up to {:.2} %, as dynamic quantisation does",
-                (part * 100.0).max(0.01)
+                (fraction * 100.0).max(0.01)
             ),
             Self::Gross => {
                 let notice = "requests run one by one, whatever max_batch says: rows that run together change each other's predictions";
@@ -137,7 +136,7 @@ fn on_output(
     let rounding_max = rounding_max(alone.data_type);
     let largest = largest_number(with_others.data_type, &with_others.raw);
     if rounding_max > 0.0 && largest.is_none() && !with_others.raw.is_empty() {
-        // If no finite number comes out, the trial cannot show that rows change any.
+        // This floating-point output has no finite number, so there is nothing to compare.
         return RowInfluence::Unknown;
     }
     let row_bytes = |column: &OutputColumn| column.raw_rows(&(row..row + 1));
@@ -147,7 +146,7 @@ fn on_output(
     };
     // Runs with the same number of rows use the same kernels in the same way, so their results must be equal.
     match (difference_to(&row_bytes(with_itself)), difference_to(&alone.raw)) {
-        (Some(0.0), Some(part)) if part <= rounding_max => RowInfluence::Absent,
+        (Some(0.0), Some(fraction)) if fraction <= rounding_max => RowInfluence::Absent,
         (Some(one), Some(other)) if one.max(other) <= PRECISION_LOSS_MAX => {
             RowInfluence::Slight(one.max(other))
         }
@@ -231,7 +230,7 @@ mod tests {
         assert_eq!(on_numbers(rounded, row, row), RowInfluence::Absent);
         assert_eq!(on_numbers(small, row, row), RowInfluence::Slight(0.005));
         assert_eq!(on_numbers(row, small, row), RowInfluence::Slight(0.005));
-        assert!(matches!(on_numbers(row, rounded, row), RowInfluence::Slight(part) if part < 1e-5));
+        assert!(matches!(on_numbers(row, rounded, row), RowInfluence::Slight(fraction) if fraction < 1e-5));
         assert_eq!(on_numbers(large, row, row), RowInfluence::Gross);
         assert_eq!(on_numbers(row, large, row), RowInfluence::Gross);
     }

@@ -25,7 +25,7 @@ enum BatchingTrialResult {
     DifferentPredictions,
 }
 
-/// The finding for one model. While a trial is under way, other threads wait for its result.
+/// The trial result for one model. While a trial is under way, other threads wait for its result.
 pub(crate) struct RowBatching(Mutex<BatchingTrialResult>);
 
 impl RowBatching {
@@ -38,8 +38,8 @@ impl RowBatching {
         *self.0.lock() != BatchingTrialResult::DifferentPredictions
     }
 
-    /// Predicts the rows of a request by calling `run`. An `InvalidArgument` asks for fewer rows; a single
-    /// row is always run.
+    /// Predicts the rows of a request by calling `run`. Returns `InvalidArgument` if the rows cannot run together; the
+    /// caller should then retry with fewer rows. A request with a single row is always run.
     pub(crate) fn answer(
         &self,
         inputs: &[TensorSpec],
@@ -47,12 +47,12 @@ impl RowBatching {
         run: impl Fn(&Arc<CheckedRequest>) -> Result<Vec<OutputColumn>, InferError>,
     ) -> Result<Vec<OutputColumn>, InferError> {
         let Some(rows) = Rows::new(inputs, request) else { return run(request) };
-        let mut finding = self.0.lock();
-        let known = *finding;
+        let mut trial_result = self.0.lock();
+        let known = *trial_result;
         let too_many_rows = || InferError::InvalidArgument("these rows must run one by one".to_owned());
         match known {
             BatchingTrialResult::SamePredictions => {
-                drop(finding);
+                drop(trial_result);
                 run(request)
             }
             BatchingTrialResult::DifferentPredictions => Err(too_many_rows()),
@@ -60,17 +60,17 @@ impl RowBatching {
                 // A single row may have caused the error, which says nothing about the others.
                 let together = run(request).map_err(|_| too_many_rows())?;
                 if rows.match_single_runs(&together, run) {
-                    *finding = BatchingTrialResult::SamePredictions;
+                    *trial_result = BatchingTrialResult::SamePredictions;
                     return Ok(together);
                 }
-                *finding = BatchingTrialResult::DifferentPredictions;
+                *trial_result = BatchingTrialResult::DifferentPredictions;
                 Err(too_many_rows())
             }
         }
     }
 }
 
-/// The inputs of a request, which can be divided into rows.
+/// The inputs of a request. They are held as [`OutputColumn`]s, because that type can be sliced by row.
 struct Rows {
     count: usize,
     inputs: Vec<OutputColumn>,

@@ -53,9 +53,10 @@ impl Message {
 
 /// Number of the model's field that holds the graph, which is almost the whole file.
 const GRAPH: u64 = 7;
+/// Number of a node's field `op_type`. The `NODE_`, `TENSOR_` and `ENTRY_` constants are also field numbers.
 const OPERATOR: u64 = 4;
-/// Operators with such names take their scale from all numbers of a run.
-const QUANTISING: &str = "DynamicQuantize";
+/// Operators whose names start with this compute their quantisation scale from the whole batch.
+const DYNAMIC_QUANTISATION_PREFIX: &str = "DynamicQuantize";
 const NODE_INPUT: u64 = 1;
 const TENSOR_TYPE: u64 = 2;
 /// The value of the field [`TENSOR_TYPE`] for half precision.
@@ -73,11 +74,11 @@ const FIXED_64: u64 = 1;
 const LENGTH_DELIMITED: u64 = 2;
 const FIXED_32: u64 = 5;
 
-/// Returns the files with external tensors, by the location that the model names. The tensor's own statement
-/// that its data is external is ignored. Blocking; reads no more of the file than necessary.
+/// Returns the files with external tensors, by the location that the model names. Every location counts, whatever
+/// the tensor's `data_location` flag says. Blocking; reads no more of the file than necessary.
 ///
 /// # Errors
-/// The file cannot be read, has another format, or its fields do not fit into each other.
+/// The file cannot be read, has another format, or is malformed protobuf.
 pub fn external_data(file: &Path) -> Result<BTreeMap<String, DataFile>, BundleError> {
     Ok(walk(file)?.data_files)
 }
@@ -126,7 +127,7 @@ struct Walker<'a> {
     quantises: bool,
     convolution_inputs: BTreeSet<String>,
     fp16_tensors: BTreeSet<String>,
-    /// The last number that was skipped in a field numbered [`TENSOR_TYPE`].
+    /// The element type of the tensor being read. `next_field` sets it whenever it skips a field [`TENSOR_TYPE`].
     tensor_type: u64,
 }
 
@@ -139,17 +140,17 @@ impl Walker<'_> {
         let mut inputs = Vec::new();
         let mut is_convolution = false;
         while let Some((number, field_end)) = self.next_field(end)? {
-            let may_keep = inputs.len() + self.convolution_inputs.len() < NAMES_MAX
+            let name_fits_limits = inputs.len() + self.convolution_inputs.len() < NAMES_MAX
                 && field_end - self.position <= NAME_BYTES_MAX as u64;
             match message.field(number) {
                 Some(Message::Tensor) => self.tensor(field_end)?,
                 Some(inner) => self.walk(inner, field_end, depth + 1)?,
                 None if is_node && number == OPERATOR => {
                     let operator = self.text(field_end)?;
-                    self.quantises |= operator.starts_with(QUANTISING);
+                    self.quantises |= operator.starts_with(DYNAMIC_QUANTISATION_PREFIX);
                     is_convolution = operator.contains("Conv");
                 }
-                None if is_node && number == NODE_INPUT && may_keep => inputs.push(self.text(field_end)?),
+                None if is_node && number == NODE_INPUT && name_fits_limits => inputs.push(self.text(field_end)?),
                 None => self.skip_to(field_end)?,
             }
         }
@@ -194,7 +195,7 @@ impl Walker<'_> {
         Ok(())
     }
 
-    /// Reads one key and its value from the location of a tensor.
+    /// Reads one key-value entry of a tensor's `external_data`.
     fn entry(&mut self, end: u64) -> Result<(String, String), BundleError> {
         let mut key = String::new();
         let mut value = String::new();
@@ -228,7 +229,7 @@ impl Walker<'_> {
                     let length = self.varint(end)?;
                     return match self.position.checked_add(length) {
                         Some(field_end) if field_end <= end => Ok(Some((field_number, field_end))),
-                        // Only the file itself limits the graph, so the end of the file is missing.
+                        // The graph extends beyond the end of the file, so the file is truncated.
                         Some(part_end) if end == self.size_bytes && field_number == GRAPH => {
                             Err(BundleError::CutOff { size_bytes: end, part_end })
                         }

@@ -1,5 +1,5 @@
-//! Recognises files of other formats by their first bytes, and explains how to push or convert them. Doubtful
-//! files are left to the code that reads the whole file.
+//! Recognises files that are not ONNX by their first bytes (the head), and explains how to push or convert them. A file
+//! that might be ONNX is left to the ONNX parser.
 
 use std::path::Path;
 
@@ -58,6 +58,7 @@ const MAGIC_NUMBERS: &[(&[u8], &str)] = &[
     (b"\xfd7zXZ\0", "compressed by xz; unpack it first"),
     (b"\x28\xb5\x2f\xfd", "compressed by zstd; unpack it first"),
     (b"GGUF", "a GGUF file of llama.cpp; make ONNX of the model from which it was made"),
+    // The headers of zlib, with which joblib compresses pickles.
     (b"\x78\x01", PICKLE),
     (b"\x78\x5e", PICKLE),
     (b"\x78\x9c", PICKLE),
@@ -83,9 +84,9 @@ pub fn recognise(file: &Path, head: &[u8]) -> Option<String> {
     if head.len() > 1 && head.iter().all(|byte| *byte == 0) {
         return known("full of zeros, as after an interrupted download; download it again");
     }
-    let mut beginnings = MAGIC_NUMBERS.iter().filter(|(word, _)| head.starts_with(word));
-    let after_4 = |(word, _): &&(&[u8], _)| head.get(4..).is_some_and(|rest| rest.starts_with(word));
-    if let Some((_, what)) = beginnings.next().or_else(|| MAGIC_NUMBERS_AT_4.iter().find(after_4)) {
+    let mut matches_at_start = MAGIC_NUMBERS.iter().filter(|(magic, _)| head.starts_with(magic));
+    let matches_at_4 = |(magic, _): &&(&[u8], _)| head.get(4..).is_some_and(|rest| rest.starts_with(magic));
+    if let Some((_, what)) = matches_at_start.next().or_else(|| MAGIC_NUMBERS_AT_4.iter().find(matches_at_4)) {
         return known(what);
     }
     match head {
@@ -107,8 +108,8 @@ pub(super) fn recognise_network(file: &Path, head: &[u8]) -> Option<String> {
     recognise(file, head).filter(|what| [PYTORCH, TORCH_SCRIPT, TORCH_EXPORT, KERAS].contains(&what.as_str()))
 }
 
-/// Whether `torch.save` wrote this pickle. From protocol 4 on, the length of a frame precedes the magic
-/// number.
+/// Whether `torch.save` wrote this pickle. From protocol 4 on, the opcode 0x95 and an 8-byte frame length precede the
+/// magic number.
 pub(super) fn is_pytorch(pickle: &[u8]) -> bool {
     let offset = if pickle.get(2) == Some(&0x95) { 11 } else { 2 };
     pickle.get(offset..).is_some_and(|rest| rest.starts_with(PYTORCH_MAGIC))
@@ -146,6 +147,7 @@ fn is_safetensors(head: &[u8]) -> bool {
 /// producer.
 fn is_saved_model(head: &[u8]) -> bool {
     let Some(graph) = head.strip_prefix(b"\x08\x01\x12") else { return false };
+    // Skip the graph's length, a varint. The graph then begins with 0x0a, the tag of its field 1.
     let after_length = graph.iter().skip_while(|byte| **byte >= 0x80).nth(1);
     after_length == Some(&0x0a)
 }
@@ -173,8 +175,8 @@ fn text(head: &[u8]) -> Option<String> {
     Some(format!("a text that begins with '{first_line}'; push the .onnx file, or the folder of a model.py"))
 }
 
-fn contains_bytes(head: &[u8], word: &[u8]) -> bool {
-    head.windows(word.len()).any(|window| window == word)
+fn contains_bytes(head: &[u8], magic: &[u8]) -> bool {
+    head.windows(magic.len()).any(|window| window == magic)
 }
 
 #[cfg(test)]

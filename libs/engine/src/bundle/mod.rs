@@ -4,7 +4,7 @@
 //! ```text
 //! model.onnx        the model; may have another name if it is the only .onnx file
 //! weights/part-1    external data, under the names that the model uses
-//! golden/seven.json requests with the expected answers
+//! golden/seven.json golden samples: requests with the expected answers
 //! ```
 //!
 //! A text model has more files: see `text_files.rs`. A Python model keeps all its files, under their own
@@ -120,7 +120,7 @@ pub enum BundleError {
     /// No file can be identified as the model, or the bundle is corrupt.
     #[error("{0}")]
     NoModel(String),
-    /// Nothing at the top of a folder looks like a model. The text is empty, or has advice for a network's file.
+    /// Nothing at the top of a folder looks like a model. The text is empty, or advises on a PyTorch or Keras file.
     #[error("{NO_MODEL}{0}")]
     NothingAtTop(String),
     #[error("there are more than {limit} {what}; at most {limit} are allowed")]
@@ -217,10 +217,10 @@ fn model_in(folder: &Path) -> Result<PathBuf, BundleError> {
             let ignored =
                 ignored.map(|name| format!("; the model needs {name}, and {IGNORE_FILE} leaves it out"));
             match ignored.unwrap_or_else(|| folder_contents_hint(folder)) {
-                there if there.is_empty() => {
+                hint if hint.is_empty() => {
                     Err(BundleError::NothingAtTop(network_advice(folder).unwrap_or_default()))
                 }
-                there => Err(BundleError::NoModel(format!("{NO_MODEL}{there}"))),
+                hint => Err(BundleError::NoModel(format!("{NO_MODEL}{hint}"))),
             }
         }
         _ => Err(BundleError::NoModel(format!(
@@ -299,7 +299,8 @@ fn files_in(folder: &Path) -> Result<Vec<PathBuf>, BundleError> {
     Ok(files)
 }
 
-/// Returns the files to which a model refers, after checking that each is in the folder.
+/// Returns the files to which a model refers, after checking that each is in `folder`. With `None`, the model is a
+/// lone file, and any external data is an error.
 fn check_external_data(model: &Path, folder: Option<&Path>) -> Result<Vec<PathBuf>, BundleError> {
     let mut files = Vec::new();
     for (location, DataFile { tensor, bytes_min }) in external_data(model)? {
@@ -332,8 +333,8 @@ fn find_inside_folder(model: &Path, folder: &Path, path: &Path) -> Result<PathBu
     let folder = folder.canonicalize().map_err(missing)?;
     let model = model.canonicalize().map_err(missing)?;
     if !found.starts_with(folder) && !found.starts_with(folder_of(&model)) {
-        let way_out = "`cp -rL FOLDER COPY` copies it with what its links lead to";
-        return Err(format!("which is a link to somewhere outside the folder of the model; {way_out}"));
+        let advice = "`cp -rL FOLDER COPY` copies it with what its links lead to";
+        return Err(format!("which is a link to somewhere outside the folder of the model; {advice}"));
     }
     if !found.is_file() {
         return Err("which is not a file".to_owned());

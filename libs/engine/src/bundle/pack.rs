@@ -45,12 +45,12 @@ impl Contents {
         Self::from_kind(if is_text { ModelKind::Text } else { kind }, path, golden)
     }
 
-    /// Like [`Self::new`], for pickles whose order an option will state.
+    /// Like [`Self::new`], for pickles that are the steps of a pipeline. The option that orders them is added later.
     pub fn from_steps(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
         Ok(Self { is_saved_by_python: true, ..Self::from_kind(ModelKind::Python, path, golden)? })
     }
 
-    /// The files of a text model that is a step, by their names in its folder. Code and golden samples are left out.
+    /// The files of a text model that is a pipeline step, by name. Code and golden samples are left out.
     pub fn text_step_files(path: &Path) -> Result<BTreeMap<String, PathBuf>, BundleError> {
         let mut files = Self::from_kind(ModelKind::Text, path, &[])?.members;
         files.retain(|name, _| !Path::new(name).starts_with(GOLDEN_FOLDER));
@@ -64,6 +64,7 @@ impl Contents {
             ModelKind::Onnx => {
                 let files = if path.is_dir() { ModelFiles::at(path)? } else { ModelFiles::next_to(path)? };
                 let mut members = members_of_graph(&files)?;
+                // The options file is packed only if it sets an option of ONNX models, even to an invalid value.
                 let has_options = native::requested_engine(path).is_some()
                     || naming::option(path) != Ok(None)
                     || OutputMap::new(path, None) != Ok(None)
@@ -97,8 +98,9 @@ impl Contents {
                 (path.to_owned(), BTreeMap::from([(name, path.to_owned())]), Vec::new())
             }
         };
+        let is_folder = false;
         let is_ignored =
-            |file: &PathBuf| file.strip_prefix(path).is_ok_and(|name| ignored.leaves_out(name, false));
+            |file: &PathBuf| file.strip_prefix(path).is_ok_and(|name| ignored.leaves_out(name, is_folder));
         if let Some(needed) = members.values().find(|file| file.is_file() && is_ignored(file)) {
             let reason = format!("the model needs this file, and {IGNORE_FILE} leaves it out");
             return Err(BundleError::Member { name: needed.display().to_string(), reason });
@@ -159,7 +161,7 @@ impl Contents {
         self.members.insert(name.to_owned(), file.to_owned());
     }
 
-    /// Whether the model is a file of a Python library, steps, or an MLflow model, and no `model.py`.
+    /// Whether a Python library saved the model (as one file, pipeline steps or an MLflow model). False for `model.py`.
     pub fn is_saved_by_python(&self) -> bool {
         self.is_saved_by_python
     }
@@ -170,6 +172,7 @@ impl Contents {
 
     /// Returns the model if there is no other file. It is sent as it is, without a tar.
     pub fn single_file(&self) -> Option<&Path> {
+        // A compressed pickle is recognised by its file name, which only a tar preserves.
         let needs_name = self.members.keys().any(|name| is_compressed_pickle(Path::new(name)));
         (self.members.len() == 1 && !needs_name).then_some(self.model.as_path())
     }
@@ -185,7 +188,7 @@ impl Contents {
     }
 }
 
-/// Gives the graph the name that it has in every bundle.
+/// The ONNX file and its external data, by their names in the bundle. The ONNX file is always named [`MODEL`].
 fn members_of_graph(files: &ModelFiles) -> Result<BTreeMap<String, PathBuf>, BundleError> {
     let mut members = BTreeMap::from([(MODEL.to_owned(), files.model.clone())]);
     for external in &files.external {
@@ -204,7 +207,7 @@ fn append(builder: &mut tar::Builder<impl Write>, name: &str, path: &Path) -> io
     let mut header = tar::Header::new_gnu();
     header.set_size(size_bytes);
     header.set_mode(0o644);
-    // If the file grows meanwhile, it must not run into the next one.
+    // Copy only the size that the header states, in case the file grows meanwhile.
     builder.append_data(&mut header, name, file.take(size_bytes))
 }
 

@@ -11,7 +11,7 @@ use super::zip_names::zip_names;
 use super::{BundleError, CODE, IgnoreRules, MODEL, compiled_file_at, files_in, files_with_extension};
 use crate::remote::REMOTE_FILE;
 
-/// Maximum number of bytes of `model.py` that are searched for its function.
+/// Maximum number of bytes of `model.py` that are searched for `predict`. Also limits how much of `MLmodel` is read.
 const CODE_BYTES_MAX: u64 = 1 << 20;
 const COMPRESSIONS: [&str; 5] = ["gz", "bz2", "xz", "lzma", "lz4"];
 
@@ -23,13 +23,13 @@ pub(crate) enum PythonModelFormat {
     MlFlow,
     /// A file that one of these libraries has written.
     File(Library, PathBuf),
-    /// A folder whose options list the pickles of a pipeline. The other steps of a chain are left out.
+    /// A folder whose options list the pickles of a pipeline. Steps that are not saved by Python are left out.
     Steps(Vec<Step>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Library {
-    /// Also a plain pickle, and a file of skops.
+    /// Also stands for plain pickles, and for skops (a safer format for scikit-learn models).
     Joblib,
     XgBoost,
     LightGbm,
@@ -60,8 +60,7 @@ impl PythonModelFormat {
             let saved = Vec::from_iter(steps.into_iter().filter_map(ListedStep::into_saved));
             return Ok((!saved.is_empty()).then_some(Self::Steps(saved)));
         }
-        // Folders with this file could be pushed before Python models were supported, so they remain ONNX
-        // models.
+        // For backward compatibility, a folder with `model.onnx` is an ONNX model even if it also has Python files.
         if ignored.keeps(path, &path.join(MODEL)) {
             return Ok(None);
         }
@@ -71,7 +70,7 @@ impl PythonModelFormat {
         }
         let has_onnx = !files_with_extension(path, "onnx")?.is_empty();
         let code = path.join(CODE);
-        // Next to an ONNX model, this file may be the script that exported it.
+        // Next to an ONNX model, `model.py` may be the script that exported it.
         if ignored.keeps(path, &code) && (!has_onnx || has_predict(&code)?) {
             return Ok(Some(Self::Code));
         }

@@ -1,5 +1,6 @@
 //! Parses the version option `steps`, which lists the stages of a pipeline in their order: saved objects, entries
-//! of a pickled dict or tuple, and other models.
+//! of a pickled dict or tuple, and other models. For example: `["prep.pkl#scaler", "dense", "model.onnx"]`. A booster
+//! is a model of XGBoost, LightGBM or CatBoost.
 
 use std::path::{Component, Path};
 
@@ -17,7 +18,7 @@ const MATRIX_FORMAT_STEPS: [&str; 2] = ["dense", "sparse"];
 /// Begins the step that turns a score into a label.
 const THRESHOLD: &str = "threshold=";
 const STEPS_MAX: usize = 64;
-/// Maximum number of files that a refusal lists.
+/// Maximum number of files that [`missing_steps_error`] lists.
 const LISTED_MAX: usize = 12;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -65,11 +66,11 @@ pub fn is_keyword_step(step: &str) -> bool {
     MATRIX_FORMAT_STEPS.contains(&step) || step.starts_with(THRESHOLD)
 }
 
-/// Splits `FILE#KEY` or `FILE@COLUMNS` before the separator. The name of a file may have both characters too, so
-/// `is_file` decides; `None` if it accepts no prefix.
+/// Splits `FILE#KEY` or `FILE@COLUMNS` before the separator. A file name may itself contain `#` or `@`, so prefixes
+/// are tried until `is_file` accepts one; `None` if it accepts none.
 pub fn split_step(step: &str, is_file: impl Fn(&str) -> bool) -> Option<(&str, &str)> {
     let splits =
-        ['#', '@'].into_iter().flat_map(|sign| step.match_indices(sign)).map(|(at, _)| step.split_at(at));
+        ['#', '@'].into_iter().flat_map(|separator| step.match_indices(separator)).map(|(at, _)| step.split_at(at));
     [(step, "")].into_iter().chain(splits).find(|(file, _)| is_file(file))
 }
 
@@ -98,11 +99,12 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<ListedStep, 
         is_inside(name) && folder.join(name).is_file() && ignored.keeps(folder, &folder.join(name))
     };
     let is_subfolder = |name: &str| {
+        let is_folder = true;
         is_inside(name)
             && Path::new(name).file_name().is_some()
             && !is_keyword_step(name)
             && folder.join(name).is_dir()
-            && !ignored.leaves_out(Path::new(name), true)
+            && !ignored.leaves_out(Path::new(name), is_folder)
     };
     let (file, rest) = match split_step(step, is_file).or_else(|| split_step(step, is_subfolder)) {
         Some((file, rest)) => (file.to_owned(), rest),
@@ -115,13 +117,13 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<ListedStep, 
             }
         }
         None if is_keyword_step(step) => {
-            let word = Step { file: String::new(), key: Some(step.to_owned()), columns: None, library: None };
-            return Ok(ListedStep::Saved(step.to_owned(), word));
+            let keyword = Step { file: String::new(), key: Some(step.to_owned()), columns: None, library: None };
+            return Ok(ListedStep::Saved(step.to_owned(), keyword));
         }
         None => return Err(refuse("names no file in the model's folder")),
     };
     let path = folder.join(&file);
-    let after = |sign: char| rest.strip_prefix(sign).map(str::to_owned);
+    let after = |separator: char| rest.strip_prefix(separator).map(str::to_owned);
     let kind = step_kind(&path)?.ok_or_else(|| {
         refuse("is no pickle, joblib or skops file, no booster's own file, no .onnx or compiled file, and no text model's folder; a model.py can combine other files")
     })?;
@@ -147,7 +149,7 @@ fn file_names(found: &[PythonModelFormat], is_wanted: impl Fn(Library) -> bool) 
         }
         _ => None,
     };
-    // A booster can only follow the other steps.
+    // Boosters sort last, because in a pipeline they can only follow the other steps.
     let mut names = Vec::from_iter(found.iter().filter_map(name));
     names.sort();
     names.into_iter().map(|(_, name)| name).collect()
@@ -156,15 +158,15 @@ fn file_names(found: &[PythonModelFormat], is_wanted: impl Fn(Library) -> bool) 
 /// The refusal of a folder that has several saved models and no `steps`.
 pub(super) fn missing_steps_error(found: &[PythonModelFormat]) -> BundleError {
     let count = found.len();
-    let names = file_names(found, |_| true);
+    let names = file_names(found, |_any_library| true);
     let has_pickle = !file_names(found, |library| library == Library::Joblib).is_empty();
-    let of_code = "a model.py next to them defines how they work together";
+    let model_py_advice = "a model.py next to them defines how they work together";
     BundleError::NoModel(match names.len() {
         2..=LISTED_MAX if has_pickle => format!(
-            "the folder has {count} files that may be the model. If they are the steps of a pipeline, name them in the order in which they run, by `--steps {}` or by `{STEPS_OPTION}` in {OPTIONS_FILE}; this list is only alphabetical. Otherwise {of_code}",
+            "the folder has {count} files that may be the model. If they are the steps of a pipeline, name them in the order in which they run, by `--steps {}` or by `{STEPS_OPTION}` in {OPTIONS_FILE}; this list is only alphabetical. Otherwise {model_py_advice}",
             names.join(",")
         ),
-        _ => format!("the folder has {count} files that may be the model; {of_code}"),
+        _ => format!("the folder has {count} files that may be the model; {model_py_advice}"),
     })
 }
 

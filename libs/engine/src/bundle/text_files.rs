@@ -4,12 +4,12 @@
 //! config.json            kind of the model
 //! model.safetensors      its weights, or an index of shards; not needed beside model.onnx or onnx/model.onnx
 //! tokenizer.json         how texts become tokens; older folders have vocab.txt
-//! modules.json           what follows the graph, with a folder for each step, such as 1_Pooling
-//! starling.json          what the other files leave open
+//! modules.json           the steps after the ONNX graph, with a folder for each step, such as 1_Pooling
+//! starling.json          options that the other files do not specify
 //! ```
 //!
 //! A folder must keep its digest from release to release, or `starling apply` would take it for a changed file. So a
-//! further file may join the bundle only if it changes the predictions.
+//! release may add a file to the bundle (the tar that is pushed) only if that file changes the predictions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -94,7 +94,8 @@ impl TextFiles {
                 |reason: String| BundleError::NoModel(format!("the folder has the file '{name}', {reason}"));
             let inner = path.strip_prefix(&folder).unwrap_or(path);
             let file = find_inside_folder(&encoder.join(CONFIG), &folder, inner).map_err(refuse)?;
-            check_complete(&file, 0).map_err(refuse)?;
+            let bytes_min = 0;
+            check_complete(&file, bytes_min).map_err(refuse)?;
         }
         if graph.is_none() && !paths.contains_key(WEIGHTS) && !paths.contains_key(SHARD_INDEX) {
             return Err(BundleError::NoModel(format!(
@@ -171,8 +172,7 @@ struct TextFolder {
 }
 
 impl TextFolder {
-    /// Returns `None` for a file that is not in a folder `onnx`. It is served as it is, whatever is next to
-    /// it.
+    /// Returns `None` for a file that is not in a folder `onnx`. Such a file is served as a plain ONNX model.
     fn new(path: &Path) -> Option<Self> {
         let (folder, graph) = if path.is_dir() {
             let graphs = [path.join(MODEL), path.join(GRAPHS_FOLDER).join(MODEL)];
@@ -264,7 +264,8 @@ impl Config {
         let architecture = self.architectures.as_ref().and_then(|all| all.first());
         let ends_with_any =
             |kinds: &[&str]| architecture.is_some_and(|name| kinds.iter().any(|kind| name.ends_with(kind)));
-        // A graph of such a model predicts tokens, unless it was made for sentence-transformers.
+        // The ONNX graph of a masked language model predicts tokens, unless it was exported for sentence-transformers.
+        // Its bare weights can still serve as an encoder.
         let is_encoder = if found.modules {
             true
         } else if ends_with_any(&["ForMaskedLM", "ForPreTraining"]) {

@@ -1,5 +1,5 @@
-//! Unpacks a tar into a folder. The tar comes from outside: if a member is not a plain file or a folder
-//! inside, the whole tar is refused.
+//! Unpacks a tar into a folder. The tar is untrusted: it is refused unless every member (entry) is a plain file or a
+//! folder whose path stays inside the destination.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, Read};
@@ -14,7 +14,7 @@ const MAGIC: &[u8] = b"ustar";
 const MAGIC_OFFSET: usize = 257;
 /// Largest size of a member that only carries the long name of the next one.
 const EXTENSION_BYTES_MAX: u64 = 16 * 1024;
-const COMPARED_BYTES: usize = 256 * 1024;
+const COMPARISON_BUFFER_BYTES: usize = 256 * 1024;
 
 /// Whether a file is a tar. Blocking.
 pub fn is_bundle(file: &Path) -> Result<bool, BundleError> {
@@ -32,7 +32,7 @@ pub fn is_bundle(file: &Path) -> Result<bool, BundleError> {
 /// A member is not a plain file, its name leads out of the folder, or there are too many members. Files that
 /// were written before the error stay.
 pub fn unpack(bundle: &Path, folder: &Path) -> Result<(), BundleError> {
-    check_extensions(bundle)?;
+    check_extension_headers(bundle)?;
     let opened = File::open(bundle).map_err(|error| BundleError::io(bundle, error))?;
     let mut archive = tar::Archive::new(io::BufReader::new(opened));
     for (index, member) in archive.entries().map_err(corrupt_bundle)?.enumerate() {
@@ -90,8 +90,8 @@ pub fn is_unpacked_in(bundle: &Path, folder: &Path) -> Result<bool, BundleError>
 }
 
 fn has_same_bytes(one: impl Read, other: impl Read) -> io::Result<bool> {
-    let mut one = io::BufReader::with_capacity(COMPARED_BYTES, one);
-    let mut other = io::BufReader::with_capacity(COMPARED_BYTES, other);
+    let mut one = io::BufReader::with_capacity(COMPARISON_BUFFER_BYTES, one);
+    let mut other = io::BufReader::with_capacity(COMPARISON_BUFFER_BYTES, other);
     loop {
         let left = one.fill_buf()?;
         let right = other.fill_buf()?;
@@ -108,17 +108,17 @@ fn has_same_bytes(one: impl Read, other: impl Read) -> io::Result<bool> {
 }
 
 /// Limits the members that carry long names, because they are read into memory.
-fn check_extensions(bundle: &Path) -> Result<(), BundleError> {
+fn check_extension_headers(bundle: &Path) -> Result<(), BundleError> {
     let opened = File::open(bundle).map_err(|error| BundleError::io(bundle, error))?;
     let mut archive = tar::Archive::new(opened);
     for member in archive.entries_with_seek().map_err(corrupt_bundle)?.raw(true) {
         let member = member.map_err(corrupt_bundle)?;
         let kind = member.header().entry_type();
-        let extends = kind.is_gnu_longname()
+        let is_extension_header = kind.is_gnu_longname()
             || kind.is_gnu_longlink()
             || kind.is_pax_local_extensions()
             || kind.is_pax_global_extensions();
-        if extends && member.size() > EXTENSION_BYTES_MAX {
+        if is_extension_header && member.size() > EXTENSION_BYTES_MAX {
             let reason = format!("its name takes more than {EXTENSION_BYTES_MAX} bytes");
             return Err(BundleError::Member { name: "a member".to_owned(), reason });
         }

@@ -22,11 +22,11 @@ pub(super) enum LinkError {
     Refused(String),
 }
 
-/// The index of each required input, with the index of its output.
+/// Pairs of indexes: a required input of the next model, and the output of the previous model that feeds it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Link(Vec<(usize, usize)>);
 
-/// The indexes of the outputs that the next part may read.
+/// The indexes of the outputs that the next model may read: the `selected` one, or else all.
 pub(super) fn readable_outputs(
     outputs: &[TensorSpec],
     selected: Option<&str>,
@@ -47,10 +47,10 @@ impl Link {
         if required.is_empty() {
             return Err(LinkError::Refused("it has no required input".to_owned()));
         }
-        let is_single = readable_outputs.len() == 1 && required.len() == 1;
+        let is_only_pairing = readable_outputs.len() == 1 && required.len() == 1;
         let bind = |(index, input): (usize, &TensorSpec)| {
             let source =
-                readable_outputs.iter().find(|source| is_single || outputs[**source].name == input.name);
+                readable_outputs.iter().find(|source| is_only_pairing || outputs[**source].name == input.name);
             let source = *source.ok_or_else(|| LinkError::Unbound(input.name.clone()))?;
             check_declared(&outputs[source], input)?;
             Ok((index, source))
@@ -58,7 +58,7 @@ impl Link {
         required.into_iter().map(bind).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Makes the request for the next part. Errors contain no request values.
+    /// Makes the request for the next model. Errors contain no request values.
     pub(super) fn request(
         &self,
         outputs: &[OutputColumn],

@@ -1,6 +1,6 @@
-//! A chain: a version whose steps run on several engines. One run takes a batch through all parts, so to the rest of a node it
-//! is an ordinary session.
-//! A part is one step, or all pickles together, with its own session.
+//! A chain: a version whose steps run on several engines. It consists of parts, each with its own session. A part is
+//! one step, or all pickled Python steps together. One run takes a batch through all parts, so to the rest of a node a
+//! chain is an ordinary session.
 
 mod link;
 mod opening;
@@ -24,7 +24,7 @@ use crate::tensor::input_rules::InputRules;
 use crate::tensor::scores;
 use crate::trial;
 
-/// Prefix of a chain's engine note.
+/// Prefix of a chain's engine note, the text that tells users which engine runs each step.
 pub const CHAIN_NOTE: &str = "steps ";
 
 pub(crate) struct ChainSession {
@@ -110,6 +110,7 @@ impl ChainSession {
             .parts
             .iter_mut()
             .filter(|open| open.part.kind == ModelKind::Onnx && !open.session.has_independent_rows());
+        // No samples are passed, so the trial uses only synthetic rows.
         let influences =
             graphs.map(|open| trial::run(&mut open.session, &[], large_numbers_allowed).influence);
         influences.fold(RowInfluence::Absent, RowInfluence::worse)
@@ -165,7 +166,7 @@ impl OpenPart {
         self.session.fill(&[Arc::new(CheckedRequest { id: request_id.to_owned(), ..request })]);
         self.session.want_scores(scores);
         self.session.run(stop).map_err(|error| match error {
-            // The caller has not sent these values.
+            // These inputs came from the previous part, so the error must not blame the caller's input.
             RunError::WrongInput(reason) => RunError::Invalid(reason),
             other => other,
         })

@@ -40,8 +40,8 @@ impl ChainSession {
         let invalid = |error: BundleError| LoadError::Invalid(without_path(&error.to_string(), path));
         let parts = chain_parts(path).map_err(invalid)?;
         let text_options = Arc::new(StepOptions::read(path));
-        let is_new = runtime.registered().is_none();
-        if is_new {
+        let is_being_pushed = runtime.registered().is_none();
+        if is_being_pushed {
             check_new(runtime, path, &parts, &text_options)?;
         }
         let mut files = BTreeSet::new();
@@ -73,12 +73,12 @@ impl ChainSession {
             let options = SessionOptions { device: device_of(&part, options.device), ..*options };
             let session = ModelSession::open_kind(&runtime, &part.path, part.kind, &options, gpu_options);
             let session = session.map_err(|error| name_step(&part, error))?;
-            chain.append(part, session, is_new)?;
+            chain.append(part, session, is_being_pushed)?;
         }
         if chain.parts.is_empty() { Err("it has no steps any more".to_owned().into()) } else { Ok(chain) }
     }
 
-    fn append(&mut self, part: ChainPart, session: ModelSession, is_new: bool) -> Result<(), LoadError> {
+    fn append(&mut self, part: ChainPart, session: ModelSession, is_being_pushed: bool) -> Result<(), LoadError> {
         let signature = session.declared();
         if !session.takes_any_number_of_rows() {
             let reason = format!(
@@ -91,7 +91,7 @@ impl ChainSession {
         if self.parts.is_empty() {
             self.declared.inputs.clone_from(&signature.inputs);
         } else {
-            let bound = self.link_to(&part, signature, is_new);
+            let bound = self.link_to(&part, signature, is_being_pushed);
             link = bound.map_err(|error| self.mismatch(&part, &describe(&signature.inputs), &error))?;
         }
         self.declared.outputs.clone_from(&signature.outputs);
@@ -100,10 +100,10 @@ impl ChainSession {
         Ok(())
     }
 
-    fn link_to(&mut self, part: &ChainPart, signature: &Signature, is_new: bool) -> Result<Link, LinkError> {
+    fn link_to(&mut self, part: &ChainPart, signature: &Signature, is_being_pushed: bool) -> Result<Link, LinkError> {
         let link = Link::new(&self.declared.outputs, self.last().part.output.as_deref(), &signature.inputs)?;
-        // A model may refuse synthetic rows, and still be right.
-        if is_new && let Ok(output) = self.try_rows(None) {
+        // Test the link on synthetic rows. If that run fails, skip the test: a valid model may refuse such rows.
+        if is_being_pushed && let Ok(output) = self.try_rows(None) {
             link.request(&output.columns, &part.name, signature)?;
         }
         Ok(link)
@@ -119,7 +119,7 @@ impl ChainSession {
             .unwrap_or_else(|| Err(RunError::Failed("no run can be started".into())))
     }
 
-    /// `inputs` describes what the next part takes.
+    /// The error for a part `next` that cannot take the chain's outputs so far. `inputs` describes what it takes.
     pub(super) fn mismatch(&self, next: &ChainPart, inputs: &str, error: &LinkError) -> LoadError {
         let reason = format!(
             "it takes {inputs}, and step '{}' gives {}: {error}",
@@ -151,7 +151,8 @@ fn check_new(
     Err(problem.into())
 }
 
-/// A stored version has registered only the inputs of its first part, and the outputs of its last.
+/// Narrows the signature that a stored version has registered to one part. Its inputs apply only to the first part,
+/// and its outputs only to the last.
 fn with_registered_io(runtime: &EngineContext, is_first: bool, is_last: bool) -> EngineContext {
     let Some(mut signature) = runtime.registered().cloned() else { return runtime.clone() };
     if !is_first {

@@ -1,4 +1,4 @@
-//! Computes Shapley values for any model, from the values of coalitions of its inputs. Pure.
+//! Computes Shapley values for any model, from the values of coalitions (subsets) of its inputs.
 //!
 //! With few inputs, all coalitions are evaluated, and the result is exact. Otherwise permutations of the
 //! inputs are sampled, each paired with its reverse. The mean over these pairs approximates the exact values,
@@ -14,8 +14,8 @@ const PAIRS_MAX: usize = 20;
 const PAIRS_MIN: usize = 10;
 /// Maximum number of rows that the model predicts for one explanation.
 const ROWS_MAX: usize = 1 << 17;
-/// The stated error, in standard errors of the mean. Of 1,000 values, fewer than one is further from the exact
-/// one, even with the fewest pairs.
+/// The reported error bound is this many standard errors of the mean. Fewer than one estimate in 1,000 is off by more
+/// than that bound, even with only [`PAIRS_MIN`] pairs.
 const STANDARD_ERRORS: f64 = 5.0;
 
 /// For each input, whether it is in the coalition.
@@ -46,39 +46,39 @@ pub(super) fn pairs_for(inputs: usize, background_rows: usize) -> Option<usize> 
 }
 
 /// Computes the Shapley values. `factors` maps each input to the index of its factor, of which there are
-/// `count`. `evaluate` returns the value of each coalition.
+/// `factor_count`. `evaluate` returns the value of each coalition.
 pub(super) fn share_out<E>(
     factors: &[usize],
-    count: usize,
+    factor_count: usize,
     sampling: PermutationSampling,
     evaluate: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
 ) -> Result<ShapValues, E> {
     if factors.len() <= EXACT_INPUTS_MAX {
-        try_all(factors, count, evaluate)
+        try_all(factors, factor_count, evaluate)
     } else {
-        sample_permutations(factors, count, sampling, evaluate)
+        sample_permutations(factors, factor_count, sampling, evaluate)
     }
 }
 
 fn try_all<E>(
     factors: &[usize],
-    count: usize,
+    factor_count: usize,
     mut evaluate: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
 ) -> Result<ShapValues, E> {
     let inputs = factors.len();
-    let shares = ShapleyWeights::up_to(inputs);
+    let weights = ShapleyWeights::up_to(inputs);
     let coalition = |set: u32| (0..inputs).map(|input| (set >> input) & 1 == 1).collect();
     let coalitions: Vec<Coalition> = (0..1_u32 << inputs).map(coalition).collect();
     let coalition_values = evaluate(&coalitions)?;
-    let mut values = vec![0.0; count];
+    let mut values = vec![0.0; factor_count];
     for (coalition, value) in coalitions.iter().zip(&coalition_values) {
         let members = coalition.iter().filter(|is_member| **is_member).count();
         let others = inputs - members;
         for (is_member, factor) in coalition.iter().zip(factors) {
             values[*factor] += if *is_member {
-                value * shares.get(members, others)
+                value * weights.get(members, others)
             } else {
-                -value * shares.get(others, members)
+                -value * weights.get(others, members)
             };
         }
     }
@@ -87,25 +87,26 @@ fn try_all<E>(
 
 fn sample_permutations<E>(
     factors: &[usize],
-    count: usize,
+    factor_count: usize,
     sampling: PermutationSampling,
     mut evaluate: impl FnMut(&[Coalition]) -> Result<Vec<f64>, E>,
 ) -> Result<ShapValues, E> {
     let inputs = factors.len();
-    let ends = evaluate(&[vec![false; inputs], vec![true; inputs]])?;
-    let base = ends.first().copied().unwrap_or_default();
-    let total = ends.last().copied().unwrap_or_default();
+    let empty_and_full = evaluate(&[vec![false; inputs], vec![true; inputs]])?;
+    let base = empty_and_full.first().copied().unwrap_or_default();
+    let total = empty_and_full.last().copied().unwrap_or_default();
     let mut random = Random(sampling.seed);
     let mut order: Vec<usize> = (0..inputs).collect();
-    let mut sums = vec![0.0; count];
-    let mut squares = vec![0.0; count];
+    let mut sums = vec![0.0; factor_count];
+    let mut squares = vec![0.0; factor_count];
     for _ in 0..sampling.pairs {
         random.shuffle(&mut order);
-        let opposite: Vec<usize> = order.iter().rev().copied().collect();
-        let orders = [order.as_slice(), opposite.as_slice()];
+        let reversed: Vec<usize> = order.iter().rev().copied().collect();
+        let orders = [order.as_slice(), reversed.as_slice()];
         let coalitions: Vec<Coalition> = orders.into_iter().flat_map(prefix_coalitions).collect();
         let coalition_values = evaluate(&coalitions)?;
-        let mut pair_values = vec![0.0; count];
+        // Credit each input with the change in value when it joins, averaged over the two orders.
+        let mut pair_values = vec![0.0; factor_count];
         for (order, coalition_values) in orders.into_iter().zip(coalition_values.chunks(inputs - 1)) {
             let mut before = base;
             for (input, after) in order.iter().zip(coalition_values.iter().chain([&total])) {
@@ -119,8 +120,8 @@ fn sample_permutations<E>(
         }
     }
     let pairs = sampling.pairs as f64;
-    let variance = |(sum, square): (&f64, &f64)| (square - sum * sum / pairs) / (pairs - 1.0) / pairs;
-    let largest = sums.iter().zip(&squares).map(variance).fold(0.0, f64::max);
+    let variance_of_mean = |(sum, square): (&f64, &f64)| (square - sum * sum / pairs) / (pairs - 1.0) / pairs;
+    let largest = sums.iter().zip(&squares).map(variance_of_mean).fold(0.0, f64::max);
     let values = sums.iter().map(|sum| sum / pairs).collect();
     Ok(ShapValues { base, values, error: Some(STANDARD_ERRORS * largest.sqrt()) })
 }
@@ -179,8 +180,8 @@ mod tests {
         let coalition_values = |coalitions: &[Coalition]| -> Result<Vec<f64>, Infallible> {
             Ok(coalitions.iter().map(evaluate).collect())
         };
-        let count = factors.iter().max().unwrap() + 1;
-        share_out(factors, count, PermutationSampling { pairs: 10, seed }, coalition_values).unwrap()
+        let factor_count = factors.iter().max().unwrap() + 1;
+        share_out(factors, factor_count, PermutationSampling { pairs: 10, seed }, coalition_values).unwrap()
     }
 
     fn each_its_own(inputs: usize) -> Vec<usize> {

@@ -1,5 +1,5 @@
 //! Explains a prediction by the model's results for mixtures: rows that take some features from the explained
-//! row, and the others from a row of the background.
+//! row, and the others from a row of the background (the reference data).
 //! The resulting SHAP values are called factors.
 
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::tensor::respond::{CLASSES_PARAMETER, class_names};
 
 /// Largest size of the inputs of one call of a Python model.
 const BATCH_BYTES_MAX: usize = 16 << 20;
-/// Rows that are sampled from each batch, and from all batches of an explanation, to be repeated.
+/// Some rows run a second time, to check that their results repeat. These are the limits per batch and per explanation.
 const REPEATS_PER_BATCH: usize = 16;
 const REPEATS_MAX: usize = 256;
 /// A repeated row may differ by this fraction of the range of all results, plus this fraction of the largest
@@ -60,7 +60,7 @@ pub(super) struct Mixtures<'a, 'b> {
 
 /// A row that ran in a batch.
 struct Repeat {
-    /// The row of the table that each column came from.
+    /// The row of [`Mixtures::rows`] that each column came from.
     sources: Vec<usize>,
     value: f64,
 }
@@ -85,11 +85,11 @@ impl Mixtures<'_, '_> {
         alone: &OutputValues,
         element: usize,
         columns: &Columns,
-        draws: PermutationSampling,
+        sampling: PermutationSampling,
     ) -> Result<ShapValues, InferError> {
         let explained_row = self.rows.rows - 1;
-        // Each factor is one player, with all its columns. It is left out if the row equals the whole
-        // background in all of them.
+        // A factor's columns form one player of the Shapley game. A factor gets no player if its columns are the same
+        // in the explained row and in every background row. `players` maps factors to players; `factors` maps back.
         let mut factors = Vec::new();
         let mut players = vec![None; columns.names.len()];
         for (differs, factor) in self.rows.last_row_differs().into_iter().zip(&columns.factors) {
@@ -98,15 +98,15 @@ impl Mixtures<'_, '_> {
                 factors.push(*factor);
             }
         }
-        let short_call = GrowingBatch::short_call(alone.took, self.runner.call_time_max);
+        let short_call_max = GrowingBatch::short_call(alone.took, self.runner.call_time_max);
         if let Some(size) = &mut self.batch_size {
-            size.succeeded(1, alone.took <= short_call);
+            size.succeeded(1, alone.took <= short_call_max);
         }
         let background_rows = explained_row;
         let mut repeats = Vec::new();
-        let mut random = Random(draws.seed);
+        let mut random = Random(sampling.seed);
         let shap_values =
-            coalitions::share_out(&factors, columns.names.len(), draws, |tried: &[Coalition]| {
+            coalitions::share_out(&factors, columns.names.len(), sampling, |tried: &[Coalition]| {
                 // Each coalition has one mixture per background row, and its value is their mean. Members of the
                 // coalition come from the explained row, and the other players from that background row.
                 let pick = |mixture: usize, column: usize| match players[columns.factors[column]] {
@@ -120,12 +120,14 @@ impl Mixtures<'_, '_> {
                     let rows = self.rows_per_call().min(mixtures - first);
                     let batch = match self.call(rows, |row, column| pick(first + row, column)) {
                         Ok(batch) => batch,
+                        // Retry with a smaller batch, if the size can still shrink.
                         Err(_) if self.batch_size.as_mut().is_some_and(|size| size.failed(rows)) => continue,
                         Err(error) => return Err(error),
                     };
                     values.extend(self.column_of(&batch, rows, alone.values.len(), element)?);
                     let Some(size) = &mut self.batch_size else { continue };
-                    size.succeeded(rows, batch.took <= short_call);
+                    size.succeeded(rows, batch.took <= short_call_max);
+                    // Sample rows for `require_repeatable`.
                     for _ in 0..REPEATS_PER_BATCH.min(rows - 1).min(REPEATS_MAX - repeats.len()) {
                         let mixture = first + random.below(rows);
                         let sources =
@@ -151,7 +153,7 @@ impl Mixtures<'_, '_> {
         rows.max(1)
     }
 
-    /// Fails if rows get other results among other neighbors, or alone. The model then reorders or mixes the
+    /// Fails if a row's result changes when it runs alone or in a different batch. The model then reorders or mixes the
     /// rows of a call, and the factors would be wrong.
     fn require_repeatable(
         &mut self,
@@ -198,7 +200,7 @@ impl Mixtures<'_, '_> {
         Ok(output.values.iter().copied().skip(element).step_by(width).collect())
     }
 
-    /// Runs the model once. `pick` returns the row of the table for each row and column of the request.
+    /// Runs the model once. `pick` returns the source row in `self.rows` for each row and column of the request.
     fn call(
         &mut self,
         rows: usize,

@@ -161,7 +161,7 @@ pub struct Attribution {
     pub base: f64,
     /// In the order of the inputs.
     pub values: Vec<Factor>,
-    /// Distance from the exact value that hardly any of the values exceeds; `None` if they are exact.
+    /// Bound on the sampling error, which holds for nearly all values; `None` if the values are exact.
     pub error: Option<f64>,
 }
 
@@ -247,6 +247,7 @@ impl Explainer {
             PreparedTrees::find(runtime, path, signature, &background, choice.output)
         };
         if trees.is_none() {
+            // Fail now if an explanation would need too many runs of the model.
             mixtures::pairs(&columns, &background)?;
         }
         Ok(Self {
@@ -292,6 +293,7 @@ impl Explainer {
                     InputData::Raw(message_tensors::encode(spec.data_type, contents).unwrap_or_default());
             }
         }
+        // Entries after the signature's inputs hold the request's parameters, which every row needs.
         let parameters = request.inputs.split_off(self.signature.inputs.len());
         let mut rows = self.split_rows(request);
         rows.iter_mut().for_each(|row| row.inputs.extend(parameters.iter().map(table::copy_of_raw)));
@@ -299,7 +301,7 @@ impl Explainer {
         rows.iter().zip(seeds).map(|(row, seed)| self.explain_row(row, seed, runner)).collect()
     }
 
-    /// Divides a request into its rows, also where they may not run together.
+    /// Divides a request into its rows, even if the model does not allow batching.
     fn split_rows(&self, request: CheckedRequest) -> Vec<CheckedRequest> {
         let mut inputs = request.inputs.iter().zip(&self.background.inputs);
         let rows =
@@ -327,13 +329,14 @@ impl Explainer {
         let mut mixtures = Mixtures { signature, row, rows: &rows, output, runner, batch_size };
         let (target, scale, shap_values) = match &self.trees {
             Some(trees) => {
-                let own = trees.numbers(&rows, |_| self.background.rows);
-                let values = trees.predict_numbers(&own);
+                let explained_row = self.background.rows;
+                let row_numbers = trees.numbers(&rows, |_| explained_row);
+                let values = trees.predict_numbers(&row_numbers);
                 if values.len() > 1 && self.classes.get().is_none() {
                     let _ = self.classes.set(mixtures.predict_row()?.classes);
                 }
                 let target = self.target(&values, &[])?;
-                let shap_values = trees.share_out(&own, target.element, &self.columns);
+                let shap_values = trees.share_out(&row_numbers, target.element, &self.columns);
                 (target, trees.scale(), shap_values)
             }
             None => {
@@ -369,7 +372,7 @@ impl Explainer {
         })
     }
 
-    /// Chooses among the `values` of one row. `classes` are those of the response, if there is one.
+    /// Chooses which of a row's output `values` to explain. `classes` are those of the response, if there is one.
     fn target(&self, values: &[f64], classes: &[String]) -> Result<ExplainedOutput, InferError> {
         let output = self.signature.outputs[self.choice.output].name.clone();
         let mut lists = self.classes.get().map(Vec::as_slice).into_iter().chain([classes]);

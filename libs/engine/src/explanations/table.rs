@@ -40,7 +40,7 @@ impl Background {
             super::adapt_missing_values(rows, signature, rules);
         let mut given = signature.clone();
         let mut table = Vec::new();
-        // The key of a record has a value also where a row leaves it out.
+        // An input in `absent_as` has a value even in rows that omit it, so treat it as required. It then gets factors.
         given.inputs.iter_mut().for_each(|spec| spec.optional &= !rules.absent_as.contains_key(&spec.name));
         let specs = signature.input_finder();
         for (input, raw) in inputs.into_iter().zip(raw_input_contents) {
@@ -59,7 +59,7 @@ impl Background {
     }
 
     /// Takes inputs of the model, each with a row on its first axis for every row of the sample. A missing
-    /// number is NaN. Inputs that the sample lacks have no factors, as have inputs with a default.
+    /// number is NaN. Inputs that the sample lacks, and inputs with a default, get no factors.
     pub fn new(signature: &Signature, inputs: Vec<TableInput>) -> Result<Self, ExplainerError> {
         let mut table = InputRows { rows: 0, inputs: vec![None; signature.inputs.len()] };
         let specs = signature.input_finder();
@@ -232,7 +232,7 @@ impl InputRows {
         self.elements().enumerate().map(number).collect()
     }
 
-    /// Like [`Self::numbers`], with the texts too. A missing text is not UTF-8.
+    /// Like [`Self::numbers`], with the texts too. A missing text is stored as invalid UTF-8, and becomes `None`.
     pub(super) fn values(&self, pick: impl Fn(usize) -> usize) -> Vec<Value<'_>> {
         let values = self.elements().enumerate().map(|(column, (cells, element))| match cells.data_type {
             DataType::Bytes => {
@@ -250,18 +250,18 @@ impl InputRows {
         Some((cells.data_type, &cells.get(row, element)[length_bytes..]))
     }
 
-    /// Puts a request together whose columns come from the rows that `pick` returns for each row of the request
-    /// and each column. All else is as in the only row of `like`.
+    /// Builds a request of mixed rows: `pick(row, column)` returns the stored row from which that cell is copied.
+    /// Everything else comes from `template`, a request with a single row.
     pub(super) fn request(
         &self,
         signature: &Signature,
-        like: &CheckedRequest,
+        template: &CheckedRequest,
         rows: Range<usize>,
         pick: impl Fn(usize, usize) -> usize,
     ) -> CheckedRequest {
-        let mut inputs = Vec::with_capacity(like.inputs.len());
+        let mut inputs = Vec::with_capacity(template.inputs.len());
         let mut first_column = 0;
-        for ((spec, given), cells) in signature.inputs.iter().zip(&like.inputs).zip(&self.inputs) {
+        for ((spec, given), cells) in signature.inputs.iter().zip(&template.inputs).zip(&self.inputs) {
             let Some(cells) = cells else {
                 inputs.push(for_all_rows(spec, given, rows.len()));
                 continue;
@@ -276,9 +276,9 @@ impl InputRows {
             let data = if cells.data_type == spec.data_type { InputData::Raw } else { InputData::Floats };
             inputs.push(stacked(given, rows.len(), data(raw.freeze())));
         }
-        inputs.extend(like.inputs.iter().skip(signature.inputs.len()).map(copy_of_raw));
+        inputs.extend(template.inputs.iter().skip(signature.inputs.len()).map(copy_of_raw));
         let rows = rows.len();
-        let concatenable = like.concatenable;
+        let concatenable = template.concatenable;
         CheckedRequest { id: String::new(), inputs, rows, concatenable, raw: true, wanted: None }
     }
 
@@ -298,9 +298,9 @@ impl InputRows {
         };
         let inputs = signature.inputs.iter().zip(&self.inputs).map(input).collect::<Option<Vec<_>>>()?;
         let concatenable = signature.batchable;
-        let like =
+        let template =
             CheckedRequest { id: String::new(), inputs, rows: 1, concatenable, raw: true, wanted: None };
-        Some(self.request(signature, &like, 0..1, |_, _| 0))
+        Some(self.request(signature, &template, 0..1, |_row, _column| 0))
     }
 }
 

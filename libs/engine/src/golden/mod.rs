@@ -54,7 +54,7 @@ pub fn read_all(path: &Path) -> Result<Vec<GoldenSample>, GoldenError> {
     files.iter().map(|file| GoldenSample::read(file)).collect()
 }
 
-/// Returns the different rows of the samples that can share a run, each as a request of its own. Returns none
+/// Returns distinct rows of the samples that can be batched together, each as a request of its own. Returns no rows
 /// if there are fewer than two. Samples with errors are skipped; [`try_on`] reports the errors. Blocking.
 pub(crate) fn rows(path: &Path, declared: &Signature) -> Vec<Arc<CheckedRequest>> {
     let mut rows: Vec<CheckedRequest> = Vec::new();
@@ -76,7 +76,7 @@ pub(crate) fn rows(path: &Path, declared: &Signature) -> Vec<Arc<CheckedRequest>
     rows.into_iter().map(Arc::new).collect()
 }
 
-/// Compares only raw contents, because samples have no others.
+/// Compares only raw contents, because samples never have typed contents.
 fn has_same_contents(one: &CheckedRequest, other: &CheckedRequest) -> bool {
     let differ = |(one, other): (&CheckedInput, &CheckedInput)| match (&one.data, &other.data) {
         (InputData::Raw(one), InputData::Raw(other)) => one != other,
@@ -92,12 +92,13 @@ pub(crate) fn try_on(
     signature: &Signature,
     path: &Path,
 ) -> Result<(), GoldenError> {
-    let correction =
-        if runtime.registered().is_some() { session.correction().map(str::to_owned) } else { None };
+    // A stored version must keep loading, so it is checked more leniently than one that is being pushed.
+    let is_stored = runtime.registered().is_some();
+    let correction = if is_stored { session.correction().map(str::to_owned) } else { None };
     let rules = session.input_rules();
     for sample in read_all(path)? {
         if let Some(problem) = sample.overflow.as_ref()
-            && runtime.registered().is_none()
+            && !is_stored
         {
             return Err(GoldenError {
                 sample: sample.name.clone(),

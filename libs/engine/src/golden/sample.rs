@@ -29,7 +29,7 @@ pub struct GoldenSample {
     pub rtol: f64,
     /// Allowed difference in addition to `rtol`, as an absolute number.
     pub atol: f64,
-    /// Describes an input that is too large for its type. Only a stored version may have one.
+    /// Describes an input value that overflows its type. A push is refused for it, but a stored version still loads.
     pub overflow: Option<String>,
 }
 
@@ -95,10 +95,12 @@ impl GoldenSample {
         let mut request = ModelInferRequest { id: name.clone(), ..ModelInferRequest::default() };
         let mut overflow = None;
         for input in document.request.inputs {
+            // If the strict conversion fails, remember the problem, and retry with overflow allowed.
             let (declared, contents) = input.encode(coercion::VALUES).or_else(|problem| {
                 overflow.get_or_insert(problem);
                 input.encode(coercion::OVERFLOWING)
             })?;
+            // These parameters describe the missing values in the data. Positions that the sample lists override them.
             let parameters = gaps::parameters(&contents, declared);
             request.push_raw(&input.name, contents.data_type.name(), input.shape, contents.raw);
             request
@@ -133,7 +135,8 @@ impl TensorDocument {
         let invalid = |reason: String| format!("tensor '{}': {reason}", self.name);
         let data_type = DataType::from_name(&self.datatype)
             .ok_or_else(|| invalid(format!("datatype '{}' is not known", self.datatype)))?;
-        let mut builder = TensorBuilder::new(data_type, rule, 0);
+        let reserved_elements = 0;
+        let mut builder = TensorBuilder::new(data_type, rule, reserved_elements);
         push_nested(&self.data, &mut builder).map_err(|value| {
             let formatted = python_json::marked_value(value)
                 .map_or_else(|| value.to_string(), |number| number.to_string());
@@ -141,8 +144,8 @@ impl TensorDocument {
         })?;
         let count = builder.count();
         let contents = if element_count(&self.shape) == Some(count) { builder.finish().ok() } else { None };
-        let misfit = || invalid(format!("shape {:?} does not hold the {count} elements of data", self.shape));
-        Ok((data_type, contents.ok_or_else(misfit)?))
+        let shape_error = || invalid(format!("shape {:?} does not hold the {count} elements of data", self.shape));
+        Ok((data_type, contents.ok_or_else(shape_error)?))
     }
 }
 

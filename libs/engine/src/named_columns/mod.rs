@@ -23,8 +23,9 @@ use crate::InferError;
 use crate::batching::request_rows::{repeat_single_rows, rows_with_single};
 use crate::message_tensors::{self, MessageTensor};
 
-/// Converts a request to a form that a version accepts, with the names that other versions of its model have. Columns
-/// are joined for a version that takes their matrix without names, and a matrix that the version does not take is split.
+/// Converts a request to a form that a version accepts. `matrices` holds the column names of the model's other
+/// versions. If the request has columns and this version takes only their matrix, they are joined. If the request has a
+/// matrix and this version takes only its columns, it is split.
 pub fn adapt<'a>(
     request: &mut ModelInferRequest,
     signature: &Signature,
@@ -35,8 +36,8 @@ pub fn adapt<'a>(
         let is_accepted = accepts(signature, matrix);
         match request.inputs.iter().find(|input| input.name == matrix.input.name) {
             Some(sent) => {
-                let has_use = || matrix.columns.iter().map(String::as_str).any(signature.known_inputs());
-                if !is_accepted && matrix.is(&sent.name, &sent.shape) && has_use() {
+                let takes_any_column = || matrix.columns.iter().map(String::as_str).any(signature.known_inputs());
+                if !is_accepted && matrix.is(&sent.name, &sent.shape) && takes_any_column() {
                     split(request, matrix)?;
                 }
             }
@@ -80,7 +81,7 @@ pub fn to_listed_form<'r, 'a>(
     }
 }
 
-/// Converts the numbers that a version with named columns accepts in types other than its own.
+/// Casts inputs to the types that the signature lists, since a version with named columns also accepts other types.
 fn with_listed_types(mut request: ModelInferRequest, signature: &Signature) -> ModelInferRequest {
     if signature.matrix.is_none() || !make_raw(&mut request) {
         return request;
@@ -267,6 +268,7 @@ fn contents_of(name: &str, tensor: &MessageTensor<'_>) -> Result<(DataType, Byte
 /// format of the response.
 fn replace(request: &mut ModelInferRequest, removed: &HashSet<&str>, added: Vec<NewInput>) {
     let is_removed = |input: &InferInputTensor| removed.contains(input.name.as_str());
+    // The added inputs inherit `NULL_PARAMETER` from the first removed input that has it.
     let null = request.inputs.iter().filter(|input| is_removed(input));
     let null = null.filter_map(|input| input.parameters.get(NULL_PARAMETER)).next().cloned();
     let can_be_typed = added.iter().all(|input| typed_field(input.data_type).is_some());

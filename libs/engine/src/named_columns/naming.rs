@@ -36,12 +36,12 @@ pub(crate) fn parse_metadata(text: &str) -> Vec<String> {
     })
 }
 
-/// Chooses the column names from the user's `option`, or else from `in_file`, which is empty if the model's file has
-/// no names. An error means that the option is wrong.
+/// Chooses the column names from the user's `option`, or else from `names_in_file`, which is empty if the model's file
+/// has no names. An error means that the option is wrong.
 pub(crate) fn find(
     declared: &Signature,
     option: Option<Vec<String>>,
-    in_file: &[String],
+    names_in_file: &[String],
 ) -> Result<ColumnNaming, String> {
     let required: Vec<&TensorSpec> = declared.inputs.iter().filter(|spec| !spec.optional).collect();
     let named = |input: &TensorSpec, columns: &[String], is_renamed| {
@@ -51,21 +51,21 @@ pub(crate) fn find(
     let refused = |reason: String| format!("columns (--columns): {reason}");
     match (&required[..], option) {
         ([input], Some(columns)) if input.shape.len() == 2 => {
-            let matrix = named(input, &columns, true).map_err(refused)?;
-            if check(declared, input, in_file).is_ok() {
-                require_same(&columns, in_file).map_err(refused)?;
+            let matrix = named(input, &columns, /* is_renamed */ true).map_err(refused)?;
+            if check(declared, input, names_in_file).is_ok() {
+                require_same(&columns, names_in_file).map_err(refused)?;
             }
             Ok(ColumnNaming { matrix: Some(matrix), notice: None })
         }
-        (_, None) if in_file.is_empty() => Ok(ColumnNaming::default()),
-        ([input], None) if input.shape.len() == 2 => Ok(match named(input, in_file, false) {
+        (_, None) if names_in_file.is_empty() => Ok(ColumnNaming::default()),
+        ([input], None) if input.shape.len() == 2 => Ok(match named(input, names_in_file, /* is_renamed */ false) {
             Ok(matrix) => ColumnNaming { matrix: Some(matrix), notice: None },
             Err(reason) => ColumnNaming {
                 matrix: None,
                 notice: Some(format!("the file's feature names are not used: {reason}")),
             },
         }),
-        (_, Some(_)) if in_file.is_empty() => {
+        (_, Some(_)) if names_in_file.is_empty() => {
             let inputs = required.iter().take(4).map(|spec| format!("'{}' {:?}", spec.name, spec.shape));
             let more = if required.len() > 4 { " and more" } else { "" };
             Err(refused(format!(
@@ -73,9 +73,10 @@ pub(crate) fn find(
                 inputs.collect::<Vec<_>>().join(", ")
             )))
         }
+        // The file has names and the model takes no single matrix, so the option may only repeat those names.
         (_, option) => {
-            option.map_or(Ok(()), |columns| require_same(&columns, in_file)).map_err(refused)?;
-            Ok(ColumnNaming { matrix: matrix_of_table(declared, in_file), notice: None })
+            option.map_or(Ok(()), |columns| require_same(&columns, names_in_file)).map_err(refused)?;
+            Ok(ColumnNaming { matrix: matrix_of_table(declared, names_in_file), notice: None })
         }
     }
 }
@@ -136,15 +137,15 @@ fn check(declared: &Signature, input: &TensorSpec, columns: &[String]) -> Result
     Ok(())
 }
 
-fn require_same(columns: &[String], in_file: &[String]) -> Result<(), String> {
-    if columns.len() != in_file.len() {
+fn require_same(columns: &[String], names_in_file: &[String]) -> Result<(), String> {
+    if columns.len() != names_in_file.len() {
         return Err(format!(
             "there are {} names, but the model has {} features",
             columns.len(),
-            in_file.len()
+            names_in_file.len()
         ));
     }
-    match (1..).zip(columns.iter().zip(in_file)).find(|(_, (name, own))| name != own) {
+    match (1..).zip(columns.iter().zip(names_in_file)).find(|(_, (name, own))| name != own) {
         Some((number, (name, own))) => Err(format!(
             "column {number} is '{name}', but the model calls it '{own}'; correct the names or leave the option out"
         )),

@@ -24,7 +24,7 @@ use crate::tensor::input_rules::InputRules;
 const FILE_BYTES_MAX: u64 = 256 << 20;
 /// Feature level from which every node honours the number `missing` of an XGBoost file.
 const MISSING_SINCE: FeatureLevel = FeatureLevel::new(17);
-const UNPAIRED: &str = "it does not specify which features its pandas categories belong to";
+const UNPAIRED_CATEGORIES_REASON: &str = "it does not specify which features its pandas categories belong to";
 const CATEGORIES_ADVICE: &str =
     "state the categories in the order of their codes, with --categories NAME=A,B,C";
 /// Maximum number of features that a warning names.
@@ -56,14 +56,14 @@ impl BoosterFile {
         }
         let bytes = std::fs::read(&self.file).map_err(|error| TreeError::Invalid(error.to_string()))?;
         let booster = if self.is_xgboost { read_xgboost(&bytes) } else { read_lightgbm(&bytes) };
-        let mut booster = booster.map_err(|error| self.explained(error))?;
+        let mut booster = booster.map_err(|error| self.with_corruption_advice(error))?;
         stated_categories(path).and_then(|stated| booster.state_categories(&stated)).map_err(|reason| {
             TreeError::Invalid(format!("the option categories does not fit the model: {reason}"))
         })?;
         Ok(booster)
     }
 
-    fn explained(&self, error: TreeError) -> TreeError {
+    fn with_corruption_advice(&self, error: TreeError) -> TreeError {
         let library = if self.is_xgboost { "XGBoost" } else { "LightGBM" };
         match error {
             TreeError::Invalid(reason) => {
@@ -73,39 +73,41 @@ impl BoosterFile {
         }
     }
 
-    /// Refuses a new version whose predictions may be wrong. A stored version keeps loading, and gets warnings.
+    /// Refuses a new version whose predictions may be wrong. A stored version, which has a `registered` signature,
+    /// keeps loading and gets warnings.
     fn check_ambiguities(
         &self,
         booster: &mut Booster,
         registered: Option<&Signature>,
     ) -> Result<Vec<String>, TreeError> {
-        let mut doubts: Vec<TreeError> = Vec::new();
-        doubts.extend(booster.mismatch_reason.take().map(|mismatch_reason| self.explained(mismatch_reason)));
+        let mut ambiguities: Vec<TreeError> = Vec::new();
+        ambiguities.extend(booster.mismatch_reason.take().map(|mismatch_reason| self.with_corruption_advice(mismatch_reason)));
         if !booster.unpaired_categories.is_empty() {
-            let unpaired = unsupported(format!("{UNPAIRED}; {CATEGORIES_ADVICE}"));
+            let unpaired = unsupported(format!("{UNPAIRED_CATEGORIES_REASON}; {CATEGORIES_ADVICE}"));
             if booster.categories.is_empty() {
                 return Err(unpaired);
             }
-            doubts.push(unpaired);
+            ambiguities.push(unpaired);
         }
         let has_numeric_label = registered.is_some_and(|known| {
             known.outputs.iter().any(|spec| spec.name == "label" && spec.data_type != DataType::Bytes)
         });
         if has_numeric_label && matches!(booster.labels, Some(CategoryValues::Strings(_))) {
             booster.labels = None;
-            doubts.push(unsupported(
+            ambiguities.push(unsupported(
                 "its output 'label' is the position of the class, and not the stored label",
             ));
         }
-        if let (None, Some(doubt)) = (registered, doubts.first()) {
-            return Err(doubt.clone());
+        if let (None, Some(ambiguity)) = (registered, ambiguities.first()) {
+            return Err(ambiguity.clone());
         }
-        let mut warnings: Vec<String> = doubts
+        let mut warnings: Vec<String> = ambiguities
             .iter()
-            .map(|doubt| format!("its predictions may be wrong, so push it again: {doubt}"))
+            .map(|ambiguity| format!("its predictions may be wrong, so push it again: {ambiguity}"))
             .collect();
         warnings.extend(booster.warning.take());
-        // LightGBM stores the categories of every pandas column, so its other features were trained on plain numbers.
+        // Only XGBoost needs this warning. LightGBM stores the categories of every pandas column, so a feature without
+        // stored categories was trained on plain numbers.
         if self.is_xgboost && !booster.coded_features.is_empty() {
             let names = booster.feature_names.as_deref().unwrap_or_default();
             let listed = booster.coded_features.iter().filter_map(|feature| names.get(*feature));
@@ -258,7 +260,8 @@ fn inputs(booster: &Booster) -> Result<Vec<TensorSpec>, TreeError> {
     Ok(inputs)
 }
 
-/// `output` is the result of `Booster.predict`. A file of `XGBClassifier` also has that class's labels and probabilities.
+/// The model's outputs by name. "output" is the result of Python's `Booster.predict`. A file saved by `XGBClassifier`
+/// also gets "label" and "probabilities".
 fn outputs(booster: &Booster, data_type: DataType) -> Result<Vec<(&'static str, Output)>, TreeError> {
     let scores = booster.ensemble.scores.len();
     let class_count = scores.max(2);

@@ -45,7 +45,8 @@ pub(crate) enum OpenedEngine {
     Python(Box<PythonSession>, Option<String>),
 }
 
-/// Blocking, for some seconds and more.
+/// Opens the model natively if a plan is cached or passes the comparison, and otherwise in Python. Blocks for seconds
+/// or longer.
 pub(crate) fn open(
     runtime: &EngineContext,
     path: &Path,
@@ -58,13 +59,13 @@ pub(crate) fn open(
     if let Err(reason) = check_is_wanted(path, runtime.has_tree_engine) {
         return in_python((!is_code).then(|| reason.to_string()));
     }
-    let traces = is_required(path) || runtime.tries_own_code();
+    let compiles_custom_code = is_required(path) || runtime.tries_own_code();
     let tracing =
-        if traces { Some(Tracing::Compile) } else { runtime.gives_advice.then_some(Tracing::Advise) };
+        if compiles_custom_code { Some(Tracing::Compile) } else { runtime.gives_advice.then_some(Tracing::Advise) };
     if is_code && tracing.is_none() {
         return in_python(None);
     }
-    let instructions = ExportInstructions { exports_plan: traces || !is_code, tracing };
+    let instructions = ExportInstructions { exports_plan: compiles_custom_code || !is_code, tracing };
     let starting =
         StartingProcess::begin(runtime, path, options, instructions).map_err(OpenError::into_reason)?;
     let fingerprint = starting.fingerprint.clone();
@@ -78,8 +79,8 @@ pub(crate) fn open(
     });
     let cached =
         cache.as_ref().and_then(PlanCache::read).map(|model| TreeSession::new(model, options.threads));
-    // Custom code may read files and variables when it is imported, so its entry only saves the check of an equal
-    // plan.
+    // Custom code may read files and variables when it is imported, so it must be exported again. Its cache entry
+    // only lets the comparison be skipped below, if the new plan is identical.
     if let Some(session) = cached.as_ref().filter(|session| !session.has_own_code()) {
         return Ok(OpenedEngine::Native(session.clone()));
     }
@@ -97,7 +98,7 @@ pub(crate) fn open(
     {
         return Ok(OpenedEngine::Native(session));
     }
-    let time_max = if traces { OWN_CODE_CHECK_TIME_MAX } else { CHECK_TIME_MAX };
+    let time_max = if compiles_custom_code { OWN_CODE_CHECK_TIME_MAX } else { CHECK_TIME_MAX };
     let compiled = exported.and_then(|export| {
         let checked = with_time_limit(time_max, |stop| compile(&mut python, &export, stop));
         checked.unwrap_or_else(|| Err("the engines could not be compared".to_owned()))
@@ -129,6 +130,7 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
         Some(sample) if plan_scoring::fits(&read.plan, &declared) => sample,
         _ => return Err("it has inputs, outputs or parameters that only Python handles".to_owned()),
     };
+    // If the sample is synthetic, prefer a typical row, provided that Python accepts it.
     let probes = read.probes();
     let typical = python
         .description
@@ -147,7 +149,8 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
         drawn.ok_or("no test rows can be made for it")?;
     let test_rows = accepted.iter().map(|request| request.rows).sum::<usize>().try_into().unwrap_or(u16::MAX);
     let own_code = read.plan.own_code.as_ref();
-    // The first request has plain integers, and the last one has missing values among them.
+    // For custom code, the first request (plain integers) and the last (integers with missing values) are essential.
+    // Those in between are compared only while time remains.
     let further = if own_code.is_some() && accepted.len() > 2 {
         accepted.drain(1..accepted.len() - 1).collect()
     } else {
@@ -178,13 +181,14 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
     let open = |file| {
         compiled_file::read(file).map(|model| TreeSession::new(model, 1)).map_err(|error| error.to_string())
     };
-    // The model that is checked is the one that later loads read.
+    // Open the session from the serialized file, so that the comparison tests exactly what later loads will read.
     let file = file_for(test_rows);
     let mut session = open(file.clone())?;
     if let Some(name) = session.input_rules().lacking_scores.first() {
         return Err(format!("it has a `{name}` that only Python computes"));
     }
     let wanted = scores::with_all_scores(&declared, session.input_rules());
+    // Compare the engines. The time limit for `further` starts when its first request is reached.
     let mut deadline = None;
     let mut skipped_rows = 0;
     let further = further.into_iter().filter(|request: &CheckedRequest| {
@@ -200,10 +204,10 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
         session.fill(std::slice::from_ref(&request));
         let found = session.run(stop);
         if found.is_err() && index < generated_requests {
-            // If the library refused them too, nothing would have been compared.
+            // These rows were generated to be accepted. If both engines refused them, no prediction would be compared.
             return Err("no test rows can be made for it".to_owned());
         }
-        if request.rows == 1 && found.as_ref().is_err_and(|error| is_limit(&read.plan, error)) {
+        if request.rows == 1 && found.as_ref().is_err_and(|error| is_plan_limitation(&read.plan, error)) {
             continue;
         }
         compared_rows += request.rows;
@@ -230,7 +234,7 @@ fn compile(python: &mut PythonSession, export: &Export, stop: &RunStop) -> Resul
 }
 
 /// Whether the plan has refused a row that it cannot compute as Python does.
-fn is_limit(plan: &Plan, error: &RunError) -> bool {
+fn is_plan_limitation(plan: &Plan, error: &RunError) -> bool {
     let mut faults = plan.own_code.iter().flat_map(|code| &code.faults);
     faults.any(|fault| fault.status == FaultStatus::Limit && python_exception(fault) == *error)
 }

@@ -56,7 +56,7 @@ pub(super) fn write(description: &[u8], sample: &[Bytes], plan: &[u8], check: Ch
     COMPILED.join(&serde_json::to_vec(&header).unwrap_or_default(), &data).into()
 }
 
-/// Looks at the first bytes. Blocking.
+/// Whether the file begins with the magic number of a compiled model. Blocking.
 pub(crate) fn is_compiled_file(path: &Path) -> bool {
     let mut magic = [0; 8];
     std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
@@ -106,6 +106,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
     if sample.len() != declared.inputs.len() || !declared.inputs.iter().zip(&sample).all(is_one_row) {
         return Err(damaged("its sample does not fit its inputs"));
     }
+    // `abs` turns the row axis -1 into 1, for the sample's single row.
     let shapes = declared.inputs.iter().map(|spec| spec.shape.iter().map(|length| length.abs()).collect());
     let sample = Arc::new(request(shapes.zip(sample).collect()));
     let note = bounded(format!(
@@ -117,6 +118,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         bounded(format!("The test rows took only one side of a condition {location}; add a row for the other side to the sample."))
     }));
     let needs_rows = check.needs_rows;
+    // Further scores are optional outputs, such as `decision_function`. The plan may lack some that Python computes.
     let further_scores = plan_scoring::further_scores(&plan, &input_rules);
     let is_lacking = |name: &&String| further_scores.iter().all(|spec| spec.name != **name);
     let lacking_scores = input_rules.scores.keys().filter(is_lacking).cloned().collect();

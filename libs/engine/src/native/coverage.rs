@@ -10,11 +10,11 @@ use starling_trees::plan::{BranchCoverage, Plan, RefusalSite, Value};
 
 use super::test_rows::{Choices, Row};
 
-/// Rows that the plan runs at once. A refusal splits them in halves.
+/// Rows that the plan runs at once. A refused block is bisected to find the rows that cause the refusal.
 const BLOCK_ROWS: usize = 64;
-/// Maximum number of cells of input and added columns that one search, or one sorting of values, computes.
+/// Work limit for one call of `search` or `sort_values`, in cells: rows times columns, including computed columns.
 const CELLS_MAX: usize = 1 << 25;
-/// Maximum number of rows of a search. There is one for each half of the test rows.
+/// Maximum number of rows that one search tries.
 const SEARCH_ROWS_MAX: usize = 32_768;
 /// A search may end after this many rows without a new outcome of a comparison.
 const NO_PROGRESS_ROWS: usize = 4_096;
@@ -26,7 +26,7 @@ const ATTEMPTS: usize = 4;
 /// One in so many rows is made from a row of the sample.
 const SAMPLE_EVERY: usize = 4;
 const SINGLE_ROWS_MAX: usize = 128;
-/// So many of the rows that run alone are taken from each table.
+/// Number of rows that each generated table contributes to [`Coverage::single_request_rows`].
 const SINGLE_ROWS_PER_TABLE: usize = 8;
 
 pub(super) struct Coverage<'a> {
@@ -36,10 +36,10 @@ pub(super) struct Coverage<'a> {
     random: SmallRng,
     /// The work so far, in the unit of [`CELLS_MAX`].
     cells: usize,
-    sites: HashSet<RefusalSite>,
+    seen_refusals: HashSet<RefusalSite>,
     /// The first row that has reached each refusal.
     pub refused: Vec<Row<'a>>,
-    /// The columns of the conditions of which no search has found both sides.
+    /// The computed columns of the conditions that no search has made both true and false.
     pub one_sided: Vec<usize>,
     /// Candidates for [`Self::single_request_rows`].
     notable: Vec<Row<'a>>,
@@ -53,7 +53,7 @@ impl<'a> Coverage<'a> {
             sample: Vec::new(),
             random: SmallRng::seed_from_u64(1),
             cells: 0,
-            sites: HashSet::new(),
+            seen_refusals: HashSet::new(),
             refused: Vec::new(),
             one_sided: BranchCoverage::new(plan).one_sided(),
             notable: Vec::new(),
@@ -130,7 +130,8 @@ impl<'a> Coverage<'a> {
     }
 
     /// Returns the first row for each side of each comparison. Most rows that it tries are variations of earlier finds,
-    /// which leads into nested conditions. A row that enters a new branch is tried with each limit of each input.
+    /// which leads into nested conditions. A row that enters a new branch is tried with each limit (boundary value)
+    /// of each input.
     pub(super) fn search(&mut self, columns: &[Choices<'a>]) -> Vec<Row<'a>> {
         if !self.plan.has_comparisons() {
             return Vec::new();
@@ -149,6 +150,7 @@ impl<'a> Coverage<'a> {
                 _ if sides.selected.is_empty() => varied_row(&self.sample, columns, &mut self.random),
                 // The row number `usize::MAX` is past the rows with fixed categories, so all values are random.
                 0 => Choices::draw_row(columns, usize::MAX, &mut self.random),
+                // Try the next combination of a row that entered a new branch and a limit.
                 1 | 2 if tried_limits < limits.len() * sides.entering.len() => {
                     let base = &sides.selected[sides.entering[tried_limits / limits.len()]];
                     let (column, limit) = limits[tried_limits % limits.len()];
@@ -164,7 +166,8 @@ impl<'a> Coverage<'a> {
                 last_progress = first;
             }
             let is_exhausted = match &self.plan.own_code {
-                // Custom code has many guards with a branch that no accepted row can take.
+                // Custom code has many guards with a branch that no accepted row can take, so only the conditions in
+                // `code.branches` must have been seen from both sides.
                 Some(code) => {
                     first - last_progress == OWN_CODE_NO_PROGRESS_ROWS
                         && sides
@@ -184,7 +187,7 @@ impl<'a> Coverage<'a> {
         sides.selected
     }
 
-    /// Rows for requests of their own, because pandas infers the types of columns from the rows that it has.
+    /// Rows that must also be tested alone, because pandas may infer other column types from one row than from many.
     pub(super) fn single_request_rows(&self, columns: &[Choices<'a>]) -> Vec<Row<'a>> {
         let with_gap =
             |(column, choices): (usize, &Choices<'a>)| Some(with_cell(&self.sample[0], column, choices.gap?));
@@ -211,7 +214,7 @@ impl<'a> Coverage<'a> {
         self.cells += rows.len() * self.plan.all_columns();
         let Err(site) = run(rows) else { return vec![true; rows.len()] };
         if let [row] = rows {
-            if self.refused.len() < REFUSALS_MAX && self.sites.insert(site) {
+            if self.refused.len() < REFUSALS_MAX && self.seen_refusals.insert(site) {
                 self.refused.push(row.clone());
             }
             return vec![false];

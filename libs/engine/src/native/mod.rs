@@ -1,5 +1,6 @@
 //! The native engine: runs XGBoost and LightGBM files, ONNX graphs that are only a tree ensemble, and the plans that
 //! Python exports, with the crate `trees`. A model that it does not cover stays with Python or ONNX Runtime.
+//! It is also called the tree engine. A booster file is a model file of XGBoost or LightGBM.
 //! A plan is a fitted Python model as data. A feature level is a number for the features that a node's release has.
 
 mod booster;
@@ -121,19 +122,20 @@ pub(super) fn open_booster(
     is_enabled: bool,
 ) -> Option<Result<TreeModel, TreeError>> {
     let file = booster::BoosterFile::at(path)?;
-    let of_engine = registered.map(|registered| output_map::for_engine(path, registered));
-    let model = check_is_wanted(path, is_enabled).and_then(|()| file.compile(path, of_engine.as_deref()));
+    let engine_signature = registered.map(|registered| output_map::for_engine(path, registered));
+    let model = check_is_wanted(path, is_enabled).and_then(|()| file.compile(path, engine_signature.as_deref()));
     Some(model.map_err(|error| match error {
         TreeError::Invalid(reason) if registered.is_some() => TreeError::Unsupported(reason),
         other => other,
     }))
 }
 
-/// Refuses a push of a booster file that Python has inspected, if nodes would then run it natively. They would treat
-/// a problem as that of a version from an earlier release, and only warn. Blocking.
+/// Refuses a push of a booster file that Python has inspected, if the native engine refuses it as a new version but
+/// loads it as a stored one. Nodes would otherwise run it natively, and only warn about the problem. Blocking.
 pub(super) fn check_native_load(path: &Path, signature: &Signature) -> Result<(), String> {
-    match open_booster(path, None, true) {
-        Some(Err(doubt)) if matches!(open_booster(path, Some(signature), true), Some(Ok(_))) => Err(format!(
+    let is_enabled = true;
+    match open_booster(path, None, is_enabled) {
+        Some(Err(doubt)) if matches!(open_booster(path, Some(signature), is_enabled), Some(Ok(_))) => Err(format!(
             "the native engine may predict wrongly, because {doubt}; or push it with --engine python"
         )),
         _ => Ok(()),

@@ -23,10 +23,10 @@ use crate::tensor::check::CheckedRequest;
 use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::input_rules::InputRules;
 
-/// Rows between two checks of whether the run was stopped. A further thread gets at least as many.
+/// Rows between two checks of whether the run was stopped. A run of at most this many rows uses a single thread.
 const CHUNK_ROWS: usize = 1_024;
 
-/// The columns are the elements of a row of each input, side by side.
+/// A loaded model. Its feature columns are the elements of one row of each input, concatenated in input order.
 pub(crate) struct TreeModel {
     pub(super) scoring: Scoring,
     pub(super) declared: Signature,
@@ -36,6 +36,7 @@ pub(crate) struct TreeModel {
     pub(super) feature_names: Vec<String>,
     /// One row that the model accepts.
     pub(super) sample: Arc<CheckedRequest>,
+    /// Describes how an earlier release predicted wrongly for this model, if it did.
     pub(super) correction: Option<String>,
     /// Feature level from which every node loads the model's file, and gives these predictions.
     pub(super) since: FeatureLevel,
@@ -49,7 +50,7 @@ pub(super) enum Scoring {
     Plan(Box<PlanScoring>),
 }
 
-/// Trees that test the columns themselves.
+/// Trees that split directly on the input columns, without preprocessing.
 pub(super) struct TreeScoring {
     pub scorer: Scorer,
     pub link: Link,
@@ -131,7 +132,7 @@ impl TreeModel {
         self.predict_columns(&columns, rows, threads)
     }
 
-    /// The columns must be numbers, and no categories of a booster file.
+    /// Predicts from numeric columns. Categories are not converted to their codes here.
     pub(super) fn predict_columns(
         &self,
         columns: &[FeatureBytes<'_>],
@@ -274,7 +275,7 @@ impl TreeScoring {
 }
 
 impl Input {
-    /// Floats are read where they are. Other numbers are converted to FP64.
+    /// Floats are borrowed without a copy. Other numbers are converted to FP64.
     pub(super) fn floats(&self) -> (DataType, Cow<'_, [u8]>) {
         if matches!(self.data_type, DataType::Fp32 | DataType::Fp64) {
             return (self.data_type, Cow::Borrowed(&self.raw));

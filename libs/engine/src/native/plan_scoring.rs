@@ -17,7 +17,7 @@ use crate::tensor::input_rules::InputRules;
 
 pub(super) struct PlanScoring {
     pub plan: Plan,
-    /// The plan's file. Explanations read the trees from it, which take several times as much memory.
+    /// The plan's file. Explanations parse the trees from it on demand, since parsed trees are several times larger.
     pub plan_file: Bytes,
     /// The whole compiled model, of which `plan_file` is a part.
     pub file: Bytes,
@@ -153,6 +153,7 @@ impl PlanScoring {
         };
         let further =
             further.iter().filter_map(|name| self.further_scores.iter().find(|spec| spec.name == *name));
+        // Further scores have no class names, hence the `None`.
         let further = further.map(|spec| ((&self.plan.further_scores[&spec.name], spec), &None));
         self.plan
             .outputs

@@ -42,7 +42,7 @@ impl TreeSession {
         Self { threads, ..self.clone() }
     }
 
-    /// Names the engine for `describe`.
+    /// The engine's name, as users see it in the description of a version.
     pub(crate) fn engine_name(&self) -> String {
         let fastest = || InstructionSet::available().pop().map_or("", InstructionSet::name);
         self.plan().map_or_else(|| format!("trees ({})", fastest()), |plan| plan.note.clone())
@@ -56,7 +56,7 @@ impl TreeSession {
         self.plan().is_some_and(|scoring| scoring.plan.own_code.is_some())
     }
 
-    /// The plan that Python has exported; `None` for other models.
+    /// The plan (the fitted model as data) that Python has exported; `None` for other models.
     pub(crate) fn plan_file(&self) -> Option<&[u8]> {
         Some(&self.plan()?.plan_file)
     }
@@ -150,7 +150,7 @@ impl TreeSession {
     }
 
     /// Scores a matrix that is given as the raw contents of each column, so that it need not be transposed.
-    /// Returns `None` unless the model takes one matrix of exactly these floats.
+    /// Returns `None` unless the model takes one float matrix with this type and number of columns.
     pub(crate) fn run_columns(
         &self,
         data_type: DataType,
@@ -169,7 +169,9 @@ impl TreeSession {
             && columns.iter().all(|column| column.len() == bytes)
             && !self.model.has_category_codes();
         fits.then(|| {
-            let columns: Vec<_> = columns.iter().map(|raw| float_column(data_type, raw, 0, 1)).collect();
+            let first = 0;
+            let stride = 1;
+            let columns: Vec<_> = columns.iter().map(|raw| float_column(data_type, raw, first, stride)).collect();
             self.model.predict_columns(&columns, rows, RunThreads { threads: self.threads, stop })
         })
     }
@@ -198,7 +200,7 @@ impl TreeSession {
         let rows: usize = self.requests.iter().map(rows_of).sum();
         let input = |index: usize| {
             if is_ignored(&index) {
-                // Zeros, or empty strings.
+                // Fill an ignored input with zeros. For strings, four zero bytes encode an empty one.
 
                 let data_type = specs[index].data_type;
                 let bytes = rows * width(&specs[index]) * data_type.element_bytes().unwrap_or(4);
@@ -215,7 +217,7 @@ impl TreeSession {
         Ok(RunOutput { columns, extras, relayed: None, started, ended: Instant::now() })
     }
 
-    /// Requests share a run only if they agree in the types of their contents.
+    /// Concatenates one input of all requests. Batched requests have the same types, so the first one decides the type.
     fn joined_input(&self, index: usize) -> Input {
         let has_floats = self.requests.first().is_some_and(|first| first.inputs[index].has_floats());
         let data_type = if has_floats { DataType::Fp64 } else { self.model.declared.inputs[index].data_type };

@@ -1,6 +1,6 @@
 //! Builds test rows with known categories for an ONNX model whose one-hot encoders refuse other values, as
-//! scikit-learn's exports do by default. The rows test batching, and one is the model's example request. A wrong
-//! guess is harmless: the model refuses the rows, and the test is inconclusive.
+//! scikit-learn's exports do by default. The rows test batching, and one is the model's example request. If the
+//! categories are inferred wrongly, the model refuses the rows, and the test is merely inconclusive.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::onnx::onnx_messages::{
 use crate::tensor::check::{CheckedRequest, TableInput, check_rows};
 
 const ROWS: usize = 3;
-/// Maximum number of columns of an input, or of a value that is made from inputs.
+/// Maximum number of columns of an input, or of an intermediate tensor of the graph.
 const COLUMNS_MAX: usize = 4_096;
 
 /// The index of an input in the signature, and that of an element in its row.
@@ -115,7 +115,7 @@ fn width(spec: &TensorSpec) -> Option<usize> {
     lengths.try_fold(1, usize::checked_mul).filter(|width| *width <= COLUMNS_MAX)
 }
 
-/// Raw contents of one element: one of the `categories`, or else a small number. They differ by `variant`.
+/// Raw contents of one element: one of the `categories`, or else a small number. `variant` selects which.
 fn value(data_type: DataType, categories: Option<&AttributeProto>, variant: usize) -> Option<Vec<u8>> {
     let category = categories.and_then(|known| known.ints.get(variant.checked_rem(known.ints.len())?));
     let number = category.copied().unwrap_or((variant % ROWS) as i64);

@@ -53,8 +53,8 @@ fn by_name(candidates: &mut Candidates, named: &Path) {
     }
 }
 
-/// Searches the folder of the binary, and the Python environment that it was installed into. A user who
-/// starts the binary by its full path has not activated that environment.
+/// Searches the folder of the binary, and the Python environment that it was installed into. `VIRTUAL_ENV` may not name
+/// that environment, because a user can start the binary by its full path without activating it.
 fn next_to_binary(candidates: &mut Candidates, binary: &Path) {
     let Some(folder) = binary.parent() else { return };
     candidates.folder(folder);
@@ -94,7 +94,7 @@ fn in_python(candidates: &mut Candidates) {
     }
 }
 
-/// Returns the folders `LIB/python3*/PACKAGES` in descending order of their names.
+/// Returns the folders `LIB/python3*/PACKAGES`, newest Python version first.
 fn python_folders(lib: &Path, packages_name: &str) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(lib) else { return Vec::new() };
     let mut folders: Vec<PathBuf> = entries
@@ -151,7 +151,7 @@ fn in_the_system(candidates: &mut Candidates) {
     }
 }
 
-/// Returns `libonnxruntime.so` or, if it is missing, the last `libonnxruntime.so.VERSION` by name.
+/// Returns `libonnxruntime.so` or, if it is missing, the `libonnxruntime.so.VERSION` with the highest version.
 fn library_in(folder: &Path) -> Option<PathBuf> {
     let plain = folder.join(LIBRARY);
     if plain.is_file() {

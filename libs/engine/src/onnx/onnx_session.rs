@@ -76,8 +76,9 @@ impl OnnxSession {
     ) -> Result<Self, String> {
         let plan = Arc::new(plan);
         let open = || Self::open(&runtime.with_engine_plan(&plan), path, options);
-        let is_stale = |reason: &str| reason.contains("deserialize") && plan.discard_engine();
-        let session = open().or_else(|reason| if is_stale(&reason) { open() } else { Err(reason) })?;
+        // If TensorRT cannot deserialize its cached engine, discard that engine and try once more.
+        let discard_if_stale = |reason: &str| reason.contains("deserialize") && plan.discard_engine();
+        let session = open().or_else(|reason| if discard_if_stale(&reason) { open() } else { Err(reason) })?;
         Ok(Self { profile: plan.profile.clone(), ..session })
     }
 
@@ -131,7 +132,7 @@ impl OnnxSession {
         text.filter(|text| !text.is_empty()).map(|text| parse_metadata(&text)).unwrap_or_default()
     }
 
-    /// Whether the first axis of all inputs is the rows, and their number is open.
+    /// Whether the first axis of all inputs is the rows, and has a dynamic length.
     pub(crate) fn takes_any_number_of_rows(&self) -> bool {
         signature::take_any_number_of_rows(self.session.inputs())
     }

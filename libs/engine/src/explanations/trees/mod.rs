@@ -55,7 +55,7 @@ enum Features {
     Planned(Box<Plan>, Vec<usize>),
 }
 
-/// The trees of a model, prepared for one background.
+/// The trees of a model, prepared for one background: the reference rows with which explained rows are compared.
 #[derive(Debug)]
 pub(super) struct PreparedTrees {
     trees: Ensemble,
@@ -81,11 +81,11 @@ impl PreparedTrees {
         let (mut trees, features) = match (read_booster(path), runtime.plan_file()) {
             (Some(booster), _) => from_booster(booster, signature, background)?,
             (None, Some(file)) => {
-                // Explanations of a Python model add up to the prediction itself. Explanations of a compiled file do
-                // not have to.
-                let is_file = matches!(ModelKind::new(path), Ok(ModelKind::Trees));
+                // A Python model's SHAP values must add up to the prediction itself, so its trees are used only if they
+                // have no link function. A model that was pushed as a compiled file has no such restriction.
+                let is_compiled_file = matches!(ModelKind::new(path), Ok(ModelKind::Trees));
                 from_plan(file, background, output)
-                    .filter(|(trees, _)| is_file || trees.link == Link::Identity)?
+                    .filter(|(trees, _)| is_compiled_file || trees.link == Link::Identity)?
             }
             (None, None) => (from_graph(path, signature, background)?, Features::Columns(Vec::new(), None)),
         };
@@ -166,14 +166,14 @@ impl PreparedTrees {
         background: &InputRows,
         output: usize,
     ) -> Option<()> {
-        let like = background.first_row(signature)?;
+        let template = background.first_row(signature)?;
         let mut session = ModelSession::open(runtime, path, &SessionOptions::INSPECTION).ok()?;
         let mut random = Random(0);
         let mut try_row = |stop: &RunStop| -> Option<()> {
             let picked: Vec<usize> =
                 (0..background.columns()).map(|_| random.below(background.rows)).collect();
             let expected = self.predict_numbers(&self.numbers(background, |column| picked[column]));
-            let request = background.request(signature, &like, 0..1, |_, column| picked[column]);
+            let request = background.request(signature, &template, 0..1, |_, column| picked[column]);
             session.fill(&[Arc::new(checked::to_native(signature, request).ok()?)]);
             let ran = session.run(stop).ok()?;
             let column = ran.columns.get(output)?;
@@ -189,7 +189,7 @@ fn from_graph(path: &Path, signature: &Signature, background: &InputRows) -> Opt
     let graph = graph_of(path)?;
     let mut inputs = columns_of_inputs(background);
     if let Some(matrix) = signature.matrix.as_ref().filter(|matrix| matrix.is_renamed) {
-        // The graph knows only the matrix.
+        // The signature lists named columns, but the graph takes them as a single matrix input.
         let parts = inputs.drain(..matrix.columns.len()).collect::<Option<Vec<EnsembleFeatures>>>()?;
         let columns = parts.into_iter().flat_map(|part| part.columns).collect();
         inputs.insert(0, Some(EnsembleFeatures { columns, data_type: matrix.input.data_type }));
@@ -217,7 +217,7 @@ fn from_booster(
     signature: &Signature,
     background: &InputRows,
 ) -> Option<(Ensemble, Features)> {
-    // After sorting, an output is not always the sum of the same trees.
+    // If the booster sorts each row's scores, the trees behind an output column differ from row to row.
     if booster.sorts_scores {
         return None;
     }
@@ -235,10 +235,10 @@ fn from_booster(
         trees.link = Link::Softmax;
     }
     // LightGBM writes underscores for spaces.
-    let written: Vec<String> = signature.inputs.iter().map(|spec| spec.name.replace(' ', "_")).collect();
+    let underscored: Vec<String> = signature.inputs.iter().map(|spec| spec.name.replace(' ', "_")).collect();
     let exact = signature.input_finder();
-    let written = NameFinder::new(&written, String::as_str);
-    let input_of = |name: &String| exact.position(name).or_else(|| written.position(name));
+    let underscored = NameFinder::new(&underscored, String::as_str);
+    let input_of = |name: &String| exact.position(name).or_else(|| underscored.position(name));
     let by_name = feature_names.and_then(|names| names.iter().map(input_of).collect::<Option<Vec<_>>>());
     let columns: Vec<usize> = match by_name {
         Some(inputs) => {

@@ -1,4 +1,4 @@
-//! Exact Shapley values for one score of an ensemble, for a row against all background rows at once. Pure.
+//! Exact Shapley values for one score of an ensemble, for a row against all background rows at once.
 //!
 //! On the path to a leaf, a column has no effect while the row and a background row take the same branch. Where
 //! they diverge, both branches are followed, each with the column's value from the row that takes it. So a leaf is
@@ -14,7 +14,7 @@ use crate::explanations::shares::ShapleyWeights;
 /// A set of background rows, with one bit per row.
 pub(super) type Rows = u128;
 
-/// The row whose value of a column leads to the current split.
+/// Where a column's value must come from to reach the current split: the explained row, a background row, or either.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {
     Either,
@@ -41,11 +41,12 @@ struct DecisionPath {
     /// Number of players with `Side::Row`. `from_background` counts those with `Side::Background`.
     from_row: usize,
     from_background: usize,
-    /// The result: for each column, summed over the background rows.
+    /// The result: each player's Shapley value, summed over the background rows.
     values: Vec<f64>,
 }
 
-/// Share of the leaves below a split in the value of a column, by the column's side on the path.
+/// What the leaves of a subtree contribute to the players on the path. `for_row` is added to a player on `Side::Row`,
+/// and `against_background` is subtracted from a player on `Side::Background`.
 #[derive(Debug, Clone, Copy, Default)]
 struct SubtreeShare {
     for_row: f64,
@@ -66,12 +67,12 @@ impl Add for SubtreeShare {
 impl ShapleyWalk<'_> {
     /// Returns the value of each player as the sum over these background rows.
     pub(super) fn values(&self, background: Rows) -> Vec<f64> {
-        let columns = self.players.iter().map(|player| player + 1).fold(self.row.len(), usize::max);
+        let player_count = self.players.iter().map(|player| player + 1).fold(self.row.len(), usize::max);
         let mut path = DecisionPath {
-            sides: vec![Side::Either; columns],
+            sides: vec![Side::Either; player_count],
             from_row: 0,
             from_background: 0,
-            values: vec![0.0; columns],
+            values: vec![0.0; player_count],
         };
         for root in &self.trees.roots {
             self.visit(*root, background, &mut path);
@@ -96,30 +97,30 @@ impl ShapleyWalk<'_> {
         };
         let split = &self.trees.splits[index];
         let passing = self.passing[index] & rows;
-        let (row_branch, other_branch, together) = if split.passes(self.row) {
+        let (row_branch, other_branch, same_branch_rows) = if split.passes(self.row) {
             (split.passed, split.failed, passing)
         } else {
             (split.failed, split.passed, rows & !passing)
         };
-        let separate = rows & !together;
+        let diverging_rows = rows & !same_branch_rows;
         let player = self.players[split.column];
         match path.sides[player] {
             Side::Row => self.visit(row_branch, rows, path),
             Side::Background => {
-                self.visit(row_branch, together, path) + self.visit(other_branch, separate, path)
+                self.visit(row_branch, same_branch_rows, path) + self.visit(other_branch, diverging_rows, path)
             }
             Side::Either => {
-                let undecided = self.visit(row_branch, together, path);
-                if separate == 0 {
+                let undecided = self.visit(row_branch, same_branch_rows, path);
+                if diverging_rows == 0 {
                     return undecided;
                 }
                 path.sides[player] = Side::Row;
                 path.from_row += 1;
-                let with_row = self.visit(row_branch, separate, path);
+                let with_row = self.visit(row_branch, diverging_rows, path);
                 path.from_row -= 1;
                 path.sides[player] = Side::Background;
                 path.from_background += 1;
-                let with_background = self.visit(other_branch, separate, path);
+                let with_background = self.visit(other_branch, diverging_rows, path);
                 path.from_background -= 1;
                 path.sides[player] = Side::Either;
                 path.values[player] += with_row.for_row - with_background.against_background;

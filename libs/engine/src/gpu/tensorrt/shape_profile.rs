@@ -70,7 +70,8 @@ impl ShapeRange {
 pub(crate) struct ShapeProfile(BTreeMap<String, ShapeRange>);
 
 impl ShapeProfile {
-    /// An input whose only open axis is that of the rows needs no `given` range, if the rows have a limit.
+    /// `given` holds the user's option `shapes`. An input needs no entry there if only its first axis (the rows) is
+    /// open and `rows` sets a limit.
     pub(crate) fn new(
         inputs: &[TensorSpec],
         given: &BTreeMap<String, ShapeRange>,
@@ -90,7 +91,7 @@ impl ShapeProfile {
                 ));
             }
         }
-        // TensorRT wants the same range wherever the model has the same axis.
+        // TensorRT requires the same range of rows for all inputs, so derived ranges copy it from a given one.
         let given_rows = given.values().next().map(|range| range.0.each_ref().map(|shape| shape[0]));
         let range_of = |TensorSpec { name, shape, .. }: &TensorSpec| match (given.get(name), rows) {
             _ if name.contains(',') => Err(format!("TensorRT cannot take the name of the input '{name}'")),
@@ -120,8 +121,9 @@ impl ShapeProfile {
         (!self.0.is_empty()).then(|| [0, 1, 2].map(format_option))
     }
 
-    /// ONNX Runtime splits a profile at the first colon of a name. It drops the profile if another colon follows, and fails
-    /// otherwise. Versions that need TensorRT have always loaded without that profile, so they only get a warning.
+    /// Refuses input names with a colon, which ONNX Runtime takes for a separator. It fails on a single colon, and
+    /// ignores the profile if the name has `::`. Versions that need TensorRT have always loaded in the second case, so
+    /// for them a warning is returned instead.
     pub(crate) fn check_names(&self, needs_tensorrt: bool) -> Result<Option<String>, LoadError> {
         let mut warning = None;
         for name in self.0.keys().filter(|name| name.contains(':')) {

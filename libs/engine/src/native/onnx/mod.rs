@@ -29,7 +29,7 @@ use crate::tensor::input_rules::InputRules;
 pub(crate) const ENSEMBLE: &str = "TreeEnsemble";
 /// Operators that exporters put around an ensemble. The comparison shows whether they change a value.
 const WRAPPERS: [&str; 8] = ["Cast", "Concat", "Constant", "Identity", "Mul", "Reshape", "Squeeze", "ZipMap"];
-/// Enough rows to test both kernels: one block of 128, and a few for the walk kernel.
+/// Enough rows to test both scoring kernels: one takes a block of 128 rows, and the other walks the trees for the rest.
 const COMPARED_ROWS: usize = 132;
 const COLUMNS_MAX: usize = 1 << 16;
 const TOLERANCE: f64 = 1e-5;
@@ -138,6 +138,7 @@ fn rows_at_thresholds(signature: &Signature, ensemble: &Ensemble, rows: usize) -
         let columns = rest.split_off(..spec.shape[1] as usize).unwrap_or_default();
         let values = columns.iter().cycle().take(rows * columns.len()).map(|thresholds| {
             let value = thresholds.choose(&mut random).copied().unwrap_or_default();
+            // Choose at random between the threshold itself, a neighbouring number and a special value.
             match (random.random_range(0..32), spec.data_type) {
                 (0..16, DataType::Int32 | DataType::Int64) => value.floor() + 1.0,
                 (special @ 0..4, _) => [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -0.0][special],
@@ -158,11 +159,11 @@ fn output_like(column: &OutputColumn, node: &NodeProto, ensemble: &Ensemble) -> 
     let labels = |labels: Vec<Vec<u8>>| {
         (labels.len() == ensemble.scores.len().max(2)).then_some(OutputContents::Label(labels))
     };
-    let framed = |label: &Bytes| bytes_elements::single(label);
+    let length_prefixed = |label: &Bytes| bytes_elements::single(label);
     let contents = match column.data_type {
         DataType::Fp32 | DataType::Fp64 => OutputContents::Predictions,
         DataType::Int64 => labels(integers.iter().map(|label| label.to_le_bytes().to_vec()).collect())?,
-        DataType::Bytes => labels(strings.iter().map(framed).collect())?,
+        DataType::Bytes => labels(strings.iter().map(length_prefixed).collect())?,
         _ => return None,
     };
     let row_shape = column.shape.get(1..)?.to_vec();

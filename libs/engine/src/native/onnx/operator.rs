@@ -9,7 +9,7 @@ use starling_trees::{Branch, Ensemble, Link, Score, Split, SplitTest, Weight};
 
 use crate::onnx::onnx_messages::{AttributeProto, NodeProto, TensorProto};
 
-/// Kinds of splits, in the order of the numbers that the new operator has for them.
+/// Kinds of splits. The older operators use these names, and `TreeEnsemble` uses their indexes.
 const MODES: [&str; 7] =
     ["BRANCH_LEQ", "BRANCH_LT", "BRANCH_GTE", "BRANCH_GT", "BRANCH_EQ", "BRANCH_NEQ", "BRANCH_MEMBER"];
 const MEMBER: usize = 6;
@@ -33,9 +33,9 @@ pub(crate) fn read(node: &NodeProto, columns: &[usize]) -> Option<Ensemble> {
     }
 }
 
-/// Reads the older operators. They differ only in `added_to`, the prefix of their leaf attributes: `class` or
+/// Reads the older operators. They differ only in `leaf_prefix`, the prefix of their leaf attributes: `class` or
 /// `target`.
-fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> Option<Ensemble> {
+fn read_nodes(attributes: Attributes<'_>, columns: &[usize], leaf_prefix: &str) -> Option<Ensemble> {
     let modes = attributes.texts("nodes_modes");
     let trees = attributes.integers("nodes_treeids");
     let ids = attributes.integers("nodes_nodeids");
@@ -71,7 +71,7 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
             failed: *branches.get(&(trees[index], *failed.get(index)?))?,
         });
     }
-    let mut weights = weights_of_nodes(attributes, added_to, &branches)?;
+    let mut weights = weights_of_nodes(attributes, leaf_prefix, &branches)?;
     match attributes.text("aggregate_function").unwrap_or("SUM") {
         "SUM" => {}
         "AVERAGE" => weights.iter_mut().for_each(|weight| weight.value /= roots.len() as f64),
@@ -98,10 +98,10 @@ fn read_nodes(attributes: Attributes<'_>, columns: &[usize], added_to: &str) -> 
 /// Reads the leaf weights. `branches` is keyed by tree id and node id.
 fn weights_of_nodes(
     attributes: Attributes<'_>,
-    added_to: &str,
+    leaf_prefix: &str,
     branches: &HashMap<(i64, i64), Branch>,
 ) -> Option<Vec<Weight>> {
-    let attribute_name = |what: &str| format!("{added_to}_{what}");
+    let attribute_name = |what: &str| format!("{leaf_prefix}_{what}");
     let trees = attributes.integers(&attribute_name("treeids"));
     let ids = attributes.integers(&attribute_name("nodeids"));
     let values = attributes.numbers(&attribute_name("weights"))?;
@@ -133,13 +133,14 @@ fn for_two_classes(weights: &[Weight], base: f64, transform: Link) -> (Vec<Score
     (scores, if is_probability { Link::Identity } else { transform })
 }
 
-/// Reads the new operator.
+/// Reads the newer operator, `TreeEnsemble`.
 fn read_splits(attributes: Attributes<'_>, columns: &[usize]) -> Option<Ensemble> {
     let modes = attributes.numbers("nodes_modes")?;
     let numbers = attributes.numbers("nodes_splits")?;
     let features = attributes.integers("nodes_featureids");
     let missing = attributes.integers("nodes_missing_value_tracks_true");
     let members = attributes.numbers("membership_values").unwrap_or_default();
+    // The list holds one set of values for each `BRANCH_MEMBER` split, separated by NaN.
     let mut members = members.split(|number| number.is_nan());
     let passed = attributes.integers("nodes_truenodeids");
     let passed_are_leaves = attributes.integers("nodes_trueleafs");
@@ -208,7 +209,7 @@ pub(super) fn class_labels(node: &NodeProto) -> (&[i64], &[Bytes]) {
 }
 
 /// Whether the label is always the class with the largest score. For two classes that each have a sum, ONNX Runtime
-/// looks only at the sign of the second, which a few rows might not reveal.
+/// looks only at the sign of the second, and comparing the engines on a few rows might miss that difference.
 pub(super) fn has_plain_labels(node: &NodeProto, ensemble: &Ensemble) -> bool {
     let (integers, strings) = class_labels(node);
     integers.len() + strings.len() != 2 || ensemble.initial_sums.len() == 1
