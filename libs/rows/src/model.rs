@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-/// Arrow has a `DataType` too.
+/// The element type of a tensor, renamed to avoid confusion with Arrow's `DataType`.
 pub use starling_tensors::DataType as Element;
 use starling_tensors::categories::KnownCategories;
 use starling_tensors::missing::Substitute;
@@ -27,8 +27,8 @@ pub struct ColumnSpec {
     pub column_names: Vec<String>,
     /// For a text input, the categories that the model was trained on.
     pub categories: Option<Arc<KnownCategories>>,
-    /// For a key of a model that takes records: its value in a row of JSON that leaves it out, or in a table that has
-    /// no such column. An empty cell is a null.
+    /// Set if the model takes records (dictionaries), of which this input is a key. It is the value to use if a JSON
+    /// row omits the key, or a table has no such column. It does not apply to an empty cell, which is null.
     pub absent_as: Option<Substitute>,
 }
 
@@ -106,10 +106,10 @@ pub trait RowModel: Send + Sync + 'static {
         false
     }
 
-    /// Size of the inputs with which a run of many rows is fastest.
+    /// The input size of one run, in bytes, that gives the best throughput.
     fn run_bytes(&self) -> usize;
 
-    /// Whether each run has such a fixed cost that rows should be read in large batches.
+    /// Whether the fixed cost of a run is so high that rows should be read in large batches.
     fn has_costly_runs(&self) -> bool {
         false
     }

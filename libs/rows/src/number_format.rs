@@ -1,4 +1,5 @@
-//! Reads numbers with a decimal comma or with thousands separators, and rewrites them in the plain form.
+//! Reads numbers with a decimal comma or with thousands separators, and rewrites them in the plain form:
+//! `1.234,5` becomes `1234.5`.
 
 use std::borrow::Cow;
 
@@ -52,15 +53,15 @@ impl DecimalMark {
 fn is_grouped(integer: &str, separator: char) -> bool {
     let groups: Vec<&str> = integer.split(separator).collect();
     let [first, middle @ .., last] = &groups[..] else { return false };
-    let have = |digits: usize| middle.iter().all(|group| group.len() == digits);
+    let middle_groups_have = |digits: usize| middle.iter().all(|group| group.len() == digits);
     groups.iter().all(|group| group.bytes().all(|byte| byte.is_ascii_digit()))
         && (1..=3).contains(&first.len())
         && !first.starts_with('0')
         && last.len() == 3
-        && (have(3) || (separator == ',' && first.len() <= 2 && have(2)))
+        && (middle_groups_have(3) || (separator == ',' && first.len() <= 2 && middle_groups_have(2)))
 }
 
-/// Reads a number with either decimal mark. If both fit, it is the point.
+/// Reads a number with either decimal mark. If both fit, as in `1.234`, the point is taken as the mark.
 pub(crate) fn any_number(text: &str) -> Option<f64> {
     let rewritten =
         || DecimalMark::Point.plain(text).or_else(|| DecimalMark::Comma.plain(text))?.parse().ok();
@@ -71,7 +72,7 @@ pub(crate) fn any_number(text: &str) -> Option<f64> {
 /// How one column writes its numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum NumberFormat {
-    /// The values or the user have shown the decimal mark. A number with the other one is invalid.
+    /// The user has set the decimal mark, or the values allow only this one. A number with the other is invalid.
     Known(DecimalMark),
     /// Each value is read with the mark that fits it. This one is assumed for a value that fits both.
     Assumed(Option<DecimalMark>),
@@ -99,8 +100,8 @@ impl NumberFormat {
         plain.map_or(Cow::Borrowed(text), Cow::Owned)
     }
 
-    /// Also keeps other strings from being parsed as numbers: among decimal commas, `1.5` is not one and a
-    /// half.
+    /// Like [`Self::for_output`], but a value such as `1.5` in a column with decimal commas gets an explanation
+    /// appended, so that parsing it fails.
     pub(crate) fn for_parsing(self, text: &str) -> Cow<'_, str> {
         match self.for_output(text) {
             Cow::Borrowed(text)

@@ -15,7 +15,7 @@ use zune_core::options::DecoderOptions;
 const PIXELS_MAX: usize = 50_000_000;
 /// The longer side of a thumbnail.
 const SIDE_MAX: usize = 256;
-/// The number of samples per axis, at most, whose mean is one pixel of a thumbnail.
+/// A pixel of a thumbnail is the mean of at most this many original pixels along each axis.
 const SAMPLES_MAX: usize = 4;
 
 /// A decoded image may take hundreds of megabytes.
@@ -101,12 +101,12 @@ impl Picture {
         sum as f64 / (255_000 * self.thumbnail.len()) as f64
     }
 
-    /// A new file, which has nothing of the original but pixels.
+    /// Encodes the thumbnail as a PNG file, without any metadata of the original.
     pub(crate) fn thumbnail_png(&self) -> std::io::Result<Vec<u8>> {
         let (width, height) = self.thumbnail_size;
         let mut pixels = ZlibEncoder::new(Vec::new(), Compression::fast());
         for row in self.thumbnail.chunks(width) {
-            // The row has no filter.
+            // Each PNG row begins with its filter type, and 0 means none.
             pixels.write_all(&[0])?;
             pixels.write_all(row.as_flattened())?;
         }
@@ -140,7 +140,7 @@ fn decode(format: ImageFormat, file: &[u8]) -> Option<Decoded> {
         ImageFormat::Jpeg => {
             let options = options.jpeg_set_out_colorspace(ColorSpace::RGB);
             let mut decoder = zune_jpeg::JpegDecoder::new_with_options(ZCursor::new(file), options);
-            // Makes an early end an error. Strict mode would also refuse files that other readers take.
+            // Makes a truncated file an error. Strict mode would also refuse files that other readers take.
             decoder.set_incremental_mode(true);
             decoder.decode_headers().ok()?;
             let size = allowed(decoder.dimensions()?)?;
@@ -186,7 +186,7 @@ fn decode(format: ImageFormat, file: &[u8]) -> Option<Decoded> {
     }
 }
 
-/// A number of this many bytes.
+/// Reads an unsigned integer of `length` bytes at the offset `at`.
 fn number_at(bytes: &[u8], at: usize, length: usize, is_little_endian: bool) -> Option<usize> {
     let digits = bytes.get(at..)?.get(..length)?.iter();
     let add = |sum: usize, byte: &u8| sum << 8 | usize::from(*byte);
@@ -200,6 +200,7 @@ fn orientation(exif: &[u8]) -> Option<u16> {
     const SHORT: usize = 3;
     let tiff = exif.strip_prefix(b"Exif\0\0").unwrap_or(exif);
     let number = |at: usize, length: usize| number_at(tiff, at, length, tiff.starts_with(b"II"));
+    // A directory begins with its number of entries. An entry has its tag at offset 0, type at 2, and value at 8.
     let directory = number(4, 4)?;
     let mut entries = (0..number(directory, 2)?).map(|entry| directory + 2 + entry * ENTRY_BYTES);
     let entry = entries.find(|entry| number(*entry, 2) == Some(TAG))?;
@@ -222,6 +223,7 @@ fn bitmap_for_decoder(file: &[u8]) -> Option<Cow<'_, [u8]>> {
     let row_bytes = Some((width * depth).div_ceil(8)).filter(|bytes| *bytes > 0)?;
     let (head, rows) = file.split_at_checked(number(10, 4)?)?;
     let padded = row_bytes.next_multiple_of(4);
+    // Checks that all rows are present. The last one needs no padding.
     rows.get(..padded.checked_mul(height.checked_sub(1)?)?.checked_add(row_bytes)?)?;
     let unpadded = || rows.chunks(padded).flat_map(|row| row.iter().take(row_bytes));
     Some(if depth < 8 { head.iter().chain(unpadded()).copied().collect() } else { file.into() })

@@ -37,7 +37,7 @@ pub struct Measurement {
     pub notes: Vec<String>,
 }
 
-/// An output by its index, and a column of it from 0 if only that one counts.
+/// The index of an output and, if only one of its columns is measured, the index of that column.
 pub type OutputSelection = (usize, Option<usize>);
 
 /// The outputs that the measures read.
@@ -54,7 +54,7 @@ pub struct MeasuredOutputs {
 /// The classes of each output, as the model's first result names them.
 type ClassNames = Arc<OnceLock<Vec<Vec<String>>>>;
 
-/// Gives each output one column of the table, also where its classes are known.
+/// Moves the class names of the outputs into `classes`, so that an output is not split into a column per class.
 fn one_column_per_output(model: Arc<dyn RowModel>, classes: ClassNames) -> Arc<dyn RowModel> {
     Arc::new(MapOutputs(model, move |outputs: Vec<Tensor>| {
         let names = |output: &Tensor| {
@@ -78,8 +78,8 @@ pub struct ScoreCollector {
     outputs: MeasuredOutputs,
     output_names: Vec<String>,
     class_names: ClassNames,
-    /// The classes of the score, if they are known beforehand. For a picked element, its own class comes
-    /// last.
+    /// The classes of the score, if they are known beforehand. If only one column of the score is measured,
+    /// its class comes last.
     score_classes: Vec<String>,
     /// Different labels, at most [`LABELS_MAX`].
     labels: IndexSet<String>,
@@ -89,7 +89,7 @@ pub struct ScoreCollector {
     right: u64,
     /// The predicted classes as the model has written them, with the same limit.
     written: BTreeSet<String>,
-    /// Scores and numbers are the predicted classes if the model has no floating-point output.
+    /// If the model has no floating-point output, `scores` and `numbers` hold the predicted classes instead.
     scores: Scores,
     numbers: Scores,
     by_predicted: ScoresByClass<String>,
@@ -130,11 +130,12 @@ impl RowReceiver for ScoreCollector {
                 self.written.insert(class.to_owned());
             }
         }
-        let is_named =
+        let is_class_name =
             |label: &String| class_names.get().is_some_and(|all| all.iter().flatten().any(|it| it == label));
         for (row, label) in truth.as_string::<i32>().iter().enumerate() {
             let label = label.map(plain).unwrap_or_default();
-            if label.is_empty() || is_missing(&label) && !is_named(&label) && !self.written.contains(&label) {
+            // A word such as `None` means a missing label, unless the model has a class of that name.
+            if label.is_empty() || is_missing(&label) && !is_class_name(&label) && !self.written.contains(&label) {
                 self.skipped_words.extend(Some(label).filter(|word| !word.is_empty()));
                 self.unlabelled += 1;
                 continue;
@@ -220,7 +221,7 @@ fn plain(label: &str) -> String {
 
 const EQUAL_NUMBERS: &str = "the model has classes that are equal as numbers, such as 1.1 and 1.10, and labels cannot be matched with them; put a letter before the names of the classes";
 
-/// Labels are matched by their numbers, so two such classes would count as one.
+/// Whether two classes spell the same number. Labels are matched by numeric value, so these would count as one.
 fn have_equal_numbers<'a>(classes: impl Iterator<Item = &'a str>) -> bool {
     let numbers = BTreeSet::from_iter(classes.map(str::trim).filter(|class| class.parse::<f64>().is_ok()));
     BTreeSet::from_iter(numbers.iter().copied().map(plain)).len() < numbers.len()

@@ -92,7 +92,7 @@ impl RowWarnings {
         }
     }
 
-    /// A warning about the JSON keys that were left out. Their names may be data.
+    /// A warning about the JSON keys that were left out. Keys may be user data, so only the quoted form has them.
     pub fn lost_keys(&self) -> Option<Reason> {
         let keys = Vec::from_iter(self.lost_keys.lock().iter().cloned());
         let problem = "keys that appear too late to become columns, and are left out";
@@ -127,12 +127,12 @@ impl RowWarnings {
 pub struct Quarantine {
     path: Option<PathBuf>,
     max: u64,
-    taken: Mutex<Taken>,
+    collected: Mutex<Collected>,
     passed: Arc<RowWarnings>,
 }
 
 #[derive(Default)]
-struct Taken {
+struct Collected {
     count: u64,
     /// Position of the first bad row, and its error message.
     first: Option<(RowOrigin, String)>,
@@ -144,7 +144,7 @@ impl Quarantine {
     /// Creates a quarantine for up to `max` bad rows. They are written to `path` as JSON lines, or only
     /// counted if it is `None`.
     pub fn new(path: Option<PathBuf>, max: u64) -> Self {
-        Self { path, max, taken: Mutex::default(), passed: Arc::default() }
+        Self { path, max, collected: Mutex::default(), passed: Arc::default() }
     }
 
     /// The file for bad rows. Completing the quarantine replaces or deletes it.
@@ -159,27 +159,27 @@ impl Quarantine {
 
     /// Number of bad rows.
     pub fn count(&self) -> u64 {
-        self.taken.lock().count
+        self.collected.lock().count
     }
 
     /// Position and reason of the first bad row.
     pub fn first(&self) -> Option<String> {
-        self.taken.lock().first.as_ref().map(|(_, message)| message.clone())
+        self.collected.lock().first.as_ref().map(|(_, message)| message.clone())
     }
 
     /// Like [`Self::first`], without the position.
     pub(crate) fn first_reason(&self) -> Option<String> {
-        let (origin, message) = self.taken.lock().first.clone()?;
+        let (origin, message) = self.collected.lock().first.clone()?;
         Some(message.strip_prefix(&origin.to_string())?.trim_start_matches([':', ',', ' ']).to_owned())
     }
 
     /// Adds a bad row. Fails if there are more than the maximum, which ends the run.
     pub fn take(&self, row: BadRow) -> Result<(), RowsError> {
-        let mut taken = self.taken.lock();
-        if taken.is_discarded {
+        let mut collected = self.collected.lock();
+        if collected.is_discarded {
             return Err(RowsError::Refused("the run was aborted".to_owned()));
         }
-        taken.count += 1;
+        collected.count += 1;
         let message = match &row.column {
             Some(column) => format!("{}, column '{column}': {}", row.origin, row.reason),
             None => format!("{}: {}", row.origin, row.reason),
@@ -192,18 +192,18 @@ impl Quarantine {
                 "reason": row.reason,
                 "values": row.values,
             });
-            let written = match &mut taken.file {
+            let written = match &mut collected.file {
                 Some(file) => writeln!(file, "{line}"),
                 None => temp_file_next_to(path).and_then(|file| {
                     let mut file = BufWriter::new(file);
                     writeln!(file, "{line}")?;
-                    taken.file = Some(file);
+                    collected.file = Some(file);
                     Ok(())
                 }),
             };
             written.map_err(|error| RowsError::file(path.display(), error))?;
         }
-        if taken.count > self.max {
+        if collected.count > self.max {
             let description = match &row.column {
                 Some(column) => {
                     format!("{}, column '{column}': the value does not fit the model's input", row.origin)
@@ -216,25 +216,25 @@ impl Quarantine {
             });
             return Err(RowsError::TooManyBadRows { message });
         }
-        // Several threads read and score the rows of a file.
+        // Bad rows arrive out of order, because several threads read and score a file.
         let is_before = |first: &RowOrigin| row.origin.file == first.file && row.origin.number < first.number;
-        if taken.first.as_ref().is_none_or(|(first, _)| is_before(first)) {
-            taken.first = Some((row.origin, message));
+        if collected.first.as_ref().is_none_or(|(first, _)| is_before(first)) {
+            collected.first = Some((row.origin, message));
         }
         Ok(())
     }
 
     /// Deletes the collected rows and refuses further ones, because the run was aborted.
     pub fn discard(&self) {
-        let mut taken = self.taken.lock();
-        taken.file = None;
-        taken.is_discarded = true;
+        let mut collected = self.collected.lock();
+        collected.file = None;
+        collected.is_discarded = true;
     }
 
     /// Completes the file and returns its path. Without bad rows, deletes an earlier file and returns `None`.
     pub fn finish(&self) -> Result<Option<&Path>, RowsError> {
         let Some(path) = &self.path else { return Ok(None) };
-        let Some(file) = self.taken.lock().file.take() else {
+        let Some(file) = self.collected.lock().file.take() else {
             // The file at this path belongs to an earlier run, whose output is replaced.
             return match std::fs::remove_file(path) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {

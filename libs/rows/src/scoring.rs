@@ -61,8 +61,8 @@ pub trait RowReceiver {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError>;
 }
 
-/// Scores all rows of the source, with up to `threads` batches at the same time. A single thread also takes
-/// them one after the other.
+/// Scores all rows of the source, with up to `threads` batches at the same time. With one thread, a batch
+/// starts only after the previous one has ended.
 pub async fn score(
     source: Source,
     scorer: RowScorer,
@@ -121,7 +121,7 @@ async fn score_batches(
             answered.unwrap_or_else(|error| Err(RowsError::Model(error.to_string())))
         }
     });
-    // One more batch is converted while the model has no thread for it.
+    // One extra batch is converted to tensors while all of the model's threads are busy.
     let at_once = if threads > 1 { threads + 1 } else { 1 };
     let mut answered = std::pin::pin!(answered.buffered(at_once));
     while let Some(rows) = answered.next().await {
@@ -159,6 +159,7 @@ impl RowScorer {
         let inputs = self.model.inputs();
         let feeds = &self.mapping.feeds;
         let (kept, mut invalid) = batch.output_types().convert_kept(batch.kept()?)?;
+        // Rejects the invalid rows and converts the rest again, until all remaining rows fit.
         let converted = loop {
             if !invalid.is_empty() {
                 for (row, (column, reason)) in &invalid {
@@ -342,8 +343,8 @@ impl RowScorer {
         answers.with_columns(kept)
     }
 
-    /// Outputs whose number of values may differ from row to row, because that of the inputs may, and those
-    /// that the model wants as lists.
+    /// The outputs that are written as lists: those of variable length if an input has a variable length too, and
+    /// those that the model wants as lists.
     fn lists(&self) -> Vec<String> {
         let varies = |spec: &&ColumnSpec| spec.row_axes().contains(&-1);
         let inputs_vary = self.model.inputs().iter().any(|input| varies(&input));

@@ -44,8 +44,8 @@ use crate::unknown_names;
 const PREDICTIONS: &str = "predictions";
 const LABELS: &str = "labels";
 /// Name of the table of labels if a model is called `labels`. Such a model had its table first, and keeps it.
-const LABELS_SUFFIX: &str = "_labels";
-/// Tables that replace that of a model with the same name.
+const LABELS_FALLBACK: &str = "_labels";
+/// Built-in tables. Each hides the table of a model with the same name, which therefore gets a second name.
 const BUILT_IN: [&str; 4] = [PREDICTIONS, "feedback", "shadows", "events"];
 const COMMON: [&str; 16] = [
     "time",
@@ -65,7 +65,7 @@ const COMMON: [&str; 16] = [
     "outcome",
     "error",
 ];
-/// Struct columns with a field for each name.
+/// Struct columns with a field for each logged name, as in `inputs.age`. `kept` has pass-through fields and keys.
 const NAMED: [&str; 4] = ["parameters", "inputs", "outputs", "kept"];
 /// Maximum number of rows that a human-readable table shows.
 const DISPLAYED_MAX: usize = 1_000;
@@ -89,7 +89,7 @@ pub struct ExtraTables {
     pub is_limited: bool,
     /// The models whose tables the query needs. `None` opens all tables.
     pub named: Option<Vec<String>>,
-    /// The other models that have a table on another node. It is not copied for this query.
+    /// Models whose tables are on other nodes and were not copied for this query.
     pub elsewhere: Vec<String>,
     /// A logged NaN is NULL only in filters, and stays in the result.
     pub keeps_nan: bool,
@@ -119,11 +119,11 @@ pub async fn write_query_result(
         ("feedback", &extra.rewards, InferenceLogRows::Rewards(Vec::new()), &[][..]),
         ("shadows", &extra.shadows, InferenceLogRows::Shadows(Vec::new()), &["outputs"][..]),
     ];
-    for (name, tables, nothing, named) in others {
+    for (name, tables, empty_rows, named) in others {
         let Some(tables) = tables else { continue };
         let is_needed = extra.named.is_none() || sql.contains(name);
         let mut table =
-            joined_or_empty(&context, if is_needed { tables } else { &[] }, &nothing, named).await?;
+            joined_or_empty(&context, if is_needed { tables } else { &[] }, &empty_rows, named).await?;
         if extra.is_limited && is_needed {
             table = labels::from_models(context.read_table(table)?, recordings)?.into_view();
         }
@@ -131,7 +131,7 @@ pub async fn write_query_result(
         add(&context, name, table)?;
     }
     let has_namesake = recordings.iter().any(|recording| recording.model == LABELS);
-    let labels_name = if has_namesake { LABELS_SUFFIX } else { LABELS };
+    let labels_name = if has_namesake { LABELS_FALLBACK } else { LABELS };
     // Opening the stored labels takes time, so other queries get only their columns.
     let labels = match for_labels {
         Some(for_labels) if sql.contains(labels_name) => {
@@ -155,6 +155,7 @@ pub async fn write_query_result(
             .map(|(name, _)| name.as_str());
         let by_row = by_row.chain([PREDICTIONS, labels_name]).map(str::to_owned).collect();
         label_joins::match_rows(statement.as_mut(), labels_name, by_row);
+        // A column is spoiled if a rejected request created it with the wrong shape. Queries read its replacement.
         let mut spoiled = HashMap::new();
         for name in schemas.keys().filter(|name| sql.contains("inputs") && sql.contains(name.as_str())) {
             let table = context.table_provider(quoted(name)).await?;
@@ -173,8 +174,8 @@ pub async fn write_query_result(
             return Err(no_table(&name, [&context, &with_all], &extra.elsewhere));
         }
     };
-    let reading = SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false);
-    reading.verify_plan(&plan)?;
+    let read_only = SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false);
+    read_only.verify_plan(&plan)?;
     let rows = context.execute_logical_plan(missing::rewrite_query(plan, extra.keeps_nan)?).await?;
     let schema: SchemaRef = Arc::clone(rows.schema().inner());
     let mut rows = rows.execute_stream().await.map_err(planning_error)?;
@@ -224,11 +225,11 @@ fn planning_error(error: DataFusionError) -> RowsError {
 /// Users often name an input without `inputs.`, so the error suggests its full name.
 fn no_column(error: DataFusionError, schemas: &HashMap<String, SchemaRef>) -> RowsError {
     let Some(name) = unknown_names::column(&error) else { return error.into() };
-    let has_it = |column: &&FieldRef| match column.data_type() {
+    let has_field = |column: &&FieldRef| match column.data_type() {
         DataType::Struct(fields) => fields.find(name).is_some(),
         _ => false,
     };
-    match schemas.values().flat_map(|schema| schema.fields()).find(has_it) {
+    match schemas.values().flat_map(|schema| schema.fields()).find(has_field) {
         Some(column) => {
             RowsError::Refused(format!("there is no column '{name}'; it is called {}.{name}", column.name()))
         }
@@ -282,27 +283,27 @@ async fn with_tables(
     Ok((context, schemas, for_labels))
 }
 
-/// Replaces the table of a model that has the same name. That table keeps its second name.
+/// Registers a built-in table. The table of a model with the same name stays available under its second name.
 fn add(context: &SessionContext, name: &str, table: Arc<dyn TableProvider>) -> Result<(), RowsError> {
     context.deregister_table(name)?;
     context.register_table(name, table)?;
     Ok(())
 }
 
-/// Combines the tables of several nodes. If all are empty, the result has the columns of `nothing`.
+/// Combines the tables of several nodes. If all are empty, the result has the columns of `empty_rows`.
 pub(super) async fn joined_or_empty(
     context: &SessionContext,
     tables: &[String],
-    nothing: &InferenceLogRows,
+    empty_rows: &InferenceLogRows,
     named: &[&str],
 ) -> Result<Arc<dyn TableProvider>, RowsError> {
     match joined(context, tables, named).await? {
         Some((table, _)) => Ok(table),
-        None => files_table(Vec::new(), nothing.batch(&Schema::empty())?.schema()),
+        None => files_table(Vec::new(), empty_rows.batch(&Schema::empty())?.schema()),
     }
 }
 
-/// Combines the tables of several nodes; `None` if all are empty.
+/// Combines the tables of several nodes; `None` if all are empty. The result always has the columns in `named`.
 pub(super) async fn joined(
     context: &SessionContext,
     tables: &[String],
@@ -318,8 +319,8 @@ pub(super) async fn joined(
     }
     // A model that has only returned errors has no outputs yet.
     let is_missing = |name: &&&str| columns.iter().all(|columns| columns.index_of(name).is_err());
-    let nothing = |name: &&str| Arc::new(Field::new(*name, DataType::Utf8, true));
-    let missing: Vec<FieldRef> = named.iter().filter(is_missing).map(nothing).collect();
+    let placeholder = |name: &&str| Arc::new(Field::new(*name, DataType::Utf8, true));
+    let missing: Vec<FieldRef> = named.iter().filter(is_missing).map(placeholder).collect();
     let Some(last) = columns.last_mut() else { return Ok(None) };
     *last = Schema::new(last.fields().iter().cloned().chain(missing).collect::<Vec<_>>());
     let table = match Schema::try_merge(columns.iter().cloned()) {
@@ -412,7 +413,7 @@ impl Writer {
         let file = File::create(out)?;
         let is_lines = format == SinkFormat::Ndjson;
         let encoder = Box::new(FileEncoder::new(format, schema, Path::new(""), Box::new(file.try_clone()?))?);
-        // The array is written to a second file, while the lines still exist.
+        // JSON needs twice the space, because `as_array` copies the lines to a second file.
         let bytes_max = spare_bytes(out.parent().unwrap_or(out))? / if is_lines { 2 } else { 1 };
         Ok(Self::File { encoder, file, bytes_max, count: 0, is_lines })
     }

@@ -175,7 +175,7 @@ impl InferenceLogRows {
     }
 
     /// Leaves out the inputs of failed requests that are not UTF-8, unless that input is known to be binary. They would
-    /// make the column of their neighbours binary.
+    /// turn a text column into a binary one for all requests of the batch.
     pub(super) fn leave_out_stray_bytes(&mut self, table: &Schema) {
         let Self::Predictions(requests) = self else { return };
         let is_binary = |value: &LoggedValue| {
@@ -206,8 +206,8 @@ impl InferenceLogRows {
         match self {
             Self::Predictions(recorded) => predictions(recorded, table),
             Self::Shadows(answers) => shadows(answers, table),
-            Self::Rewards(rewards) => gathered(rewards_columns(rewards)),
-            Self::Labels(labels) => gathered(labels_columns(labels)),
+            Self::Rewards(rewards) => to_batch(rewards_columns(rewards)),
+            Self::Labels(labels) => to_batch(labels_columns(labels)),
         }
     }
 }
@@ -225,7 +225,7 @@ impl HasRows for LoggedRequest {
     }
 }
 
-/// Requests whose values are all in the first one.
+/// Consecutive requests, of which the first holds the inputs, outputs and pass-through fields of all.
 struct JoinedRequests<'a> {
     first: &'a LoggedRequest,
     rows: usize,
@@ -255,7 +255,7 @@ impl HasRows for LoggedLabel {
     }
 }
 
-fn gathered(columns: Columns<'_>) -> Result<RecordBatch, RowsError> {
+fn to_batch(columns: Columns<'_>) -> Result<RecordBatch, RowsError> {
     Ok(RecordBatch::try_from_iter_with_nullable(
         columns.into_iter().map(|(name, column)| (name, column, true)),
     )?)
@@ -270,7 +270,7 @@ fn predictions(recorded: &[LoggedRequest], table: &Schema) -> Result<RecordBatch
         ("epoch", numbers(recorded, |one| Some(one.epoch))),
         ("rollout", texts(recorded, |one| one.rollout.as_deref())),
         ("arm", texts(recorded, |one| one.arm.as_deref())),
-        ("propensity", fractions(recorded, |one| Some(one.propensity))),
+        ("propensity", floats(recorded, |one| Some(one.propensity))),
         ("node", numbers(recorded, |one| Some(one.node))),
         ("answered_by", numbers(recorded, |one| one.answered_by)),
         ("request_id", texts(recorded, |one| one.request_id.as_deref())),
@@ -300,7 +300,7 @@ fn predictions(recorded: &[LoggedRequest], table: &Schema) -> Result<RecordBatch
     add_named(&mut columns, "inputs", &groups, |group| &group.first.inputs, table)?;
     add_named(&mut columns, "outputs", &groups, |group| &group.first.outputs, table)?;
     add_named(&mut columns, "kept", &groups, |group| &group.first.kept, table)?;
-    gathered(columns)
+    to_batch(columns)
 }
 
 fn shadows(answers: &[ShadowOutput], table: &Schema) -> Result<RecordBatch, RowsError> {
@@ -315,7 +315,7 @@ fn shadows(answers: &[ShadowOutput], table: &Schema) -> Result<RecordBatch, Rows
         ("difference", texts(answers, |one| one.difference.as_deref())),
     ];
     add_named(&mut columns, "outputs", answers, |one| &one.outputs, table)?;
-    gathered(columns)
+    to_batch(columns)
 }
 
 fn rewards_columns(rewards: &[LoggedReward]) -> Columns<'static> {
@@ -324,7 +324,7 @@ fn rewards_columns(rewards: &[LoggedReward]) -> Columns<'static> {
         ("decision", texts(rewards, |one| Some(&one.decision))),
         ("model", texts(rewards, |one| Some(&one.model))),
         ("metric", texts(rewards, |one| one.metric.as_deref())),
-        ("value", fractions(rewards, |one| one.value)),
+        ("value", floats(rewards, |one| one.value)),
         ("label", texts(rewards, |one| one.label.as_deref())),
         ("retracted", Arc::new(BooleanArray::from_iter(repeated(rewards, |one| Some(one.retracted))))),
         ("verdict", texts(rewards, |one| Some(&one.verdict))),
@@ -340,7 +340,7 @@ fn labels_columns(labels: &[LoggedLabel]) -> Columns<'static> {
         ("row", Arc::new(Int32Array::from_iter(repeated(labels, |one| one.row)))),
         ("model", texts(labels, |one| Some(&one.model))),
         ("observed_at", Arc::new(observed_at.with_timezone("UTC"))),
-        ("value", fractions(labels, |one| one.value)),
+        ("value", floats(labels, |one| one.value)),
         ("label", texts(labels, |one| one.label.as_deref())),
         ("retracted", Arc::new(BooleanArray::from_iter(repeated(labels, |one| Some(one.retracted))))),
         ("item_key", texts(labels, |one| one.item_key.as_deref())),
@@ -362,7 +362,7 @@ fn numbers<T: HasRows>(all: &[T], number: fn(&T) -> Option<u64>) -> ArrayRef {
     Arc::new(repeated(all, move |one| number(one).map(u64::cast_signed)).collect::<Int64Array>())
 }
 
-fn fractions<T: HasRows>(all: &[T], number: fn(&T) -> Option<f64>) -> ArrayRef {
+fn floats<T: HasRows>(all: &[T], number: fn(&T) -> Option<f64>) -> ArrayRef {
     Arc::new(repeated(all, number).collect::<Float64Array>())
 }
 
@@ -434,6 +434,7 @@ fn named_values<T: HasRows>(
     for ((name, element, depth), column) in columns {
         let column = column.finish(element, depth, rows)?;
         let mut name = name.to_owned();
+        // Appends the type to the name until it names a new field, or an unused field of the same type.
         loop {
             let index = *indexes.entry(name.to_ascii_lowercase()).or_insert(fields.len());
             if index == fields.len() {
@@ -473,7 +474,7 @@ pub(super) fn type_name(data_type: &DataType) -> String {
 /// Lengths of the lists in one row, the outermost first. `None` if the value does not match its shape.
 fn lengths(value: &LoggedValue, rows: usize) -> Option<Vec<usize>> {
     if !value.lengths.is_empty() {
-        // The value has the lengths, so only the depth counts.
+        // Each row has its own length in `value.lengths`. The 0 is a placeholder for that one level of lists.
         return (value.lengths.len() == rows).then(|| vec![0]);
     }
     let inner = match value.shape.split_first() {
@@ -488,6 +489,7 @@ fn lengths(value: &LoggedValue, rows: usize) -> Option<Vec<usize>> {
     if depth == 0 {
         return Some(Vec::new());
     }
+    // The last `depth - 1` axes stay, padded with axes of length 1. Those before them merge into the outermost list.
     let innermost = inner.get((inner.len() + 1).saturating_sub(depth)..).unwrap_or_default();
     let innermost_size: usize = innermost.iter().product();
     let first = per_row.checked_div(innermost_size).unwrap_or(0);

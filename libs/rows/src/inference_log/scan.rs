@@ -39,18 +39,18 @@ use crate::{RowsError, cores};
 const FOOTERS_AT_ONCE: usize = 16;
 /// Most footers fit into one read of this size.
 const FOOTER_BYTES: usize = 64 << 10;
-/// A name without a prefix refers to the field in all of these columns, because callers may have moved it
-/// between them.
+/// A bare name such as `age` refers to that field in all of these columns, because callers may have moved it
+/// between them. `kept` has the pass-through fields.
 const REQUEST_COLUMNS: [&str; 3] = ["kept", "inputs", "parameters"];
 
 /// A column such as `time`, or a field of a column such as `inputs.age`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LogField {
-    /// The first of these columns that has a value in a row counts.
+    /// Each row takes its value from the first of these columns that has one.
     columns: Vec<String>,
     name: Option<String>,
     is_dictionary: bool,
-    /// Other spellings of the name are other fields.
+    /// Whether only this exact spelling of the name is read.
     is_exact: bool,
 }
 
@@ -203,7 +203,8 @@ impl LogFiles {
         self.schemas.iter().flat_map(|schema| field.stored(schema)).map(|(_, data_type)| data_type).collect()
     }
 
-    /// Finds a field that has one value in each row, by its name with or without prefix. `setting` begins the error.
+    /// Finds a field that has one value in each row, by a name such as `age` or `inputs.age`.
+    /// Error messages begin with `setting`, the option in which the user gave the name.
     pub(crate) fn find(&self, setting: &str, wanted: &str) -> Result<LogField, RowsError> {
         let names = |column: &str| {
             let mut names: Vec<&str> = self.fields_of(column).into_iter().map(|(name, _)| name).collect();
@@ -279,9 +280,9 @@ impl RowGroup {
         let schema = self.metadata.schema();
         let paths = |field: &LogField| field.stored(schema).into_iter().map(|(path, _)| path).collect();
         let paths: Vec<Vec<FieldPath>> = fields.iter().map(paths).collect();
-        let coded = fields.iter().zip(&paths).filter(|(field, _)| field.is_dictionary);
-        let coded: Vec<&FieldPath> = coded.flat_map(|(_, paths)| paths).collect();
-        let options = ArrowReaderOptions::new().with_schema(Arc::new(with_dictionaries(schema, &coded)));
+        let encoded = fields.iter().zip(&paths).filter(|(field, _)| field.is_dictionary);
+        let encoded: Vec<&FieldPath> = encoded.flat_map(|(_, paths)| paths).collect();
+        let options = ArrowReaderOptions::new().with_schema(Arc::new(with_dictionaries(schema, &encoded)));
         let unreadable = |error: ParquetError| self.file.unreadable(error);
         let metadata = ArrowReaderMetadata::try_new(Arc::clone(self.metadata.metadata()), options);
         let metadata = metadata.map_err(unreadable)?;
@@ -310,11 +311,11 @@ impl RowGroup {
 /// A column, and a stored field of it.
 type FieldPath = (String, Option<String>);
 
-fn with_dictionaries(schema: &Schema, coded: &[&FieldPath]) -> Schema {
-    let code = |field: &FieldRef, column: &str, name: Option<&str>| {
-        let is_coded = coded.iter().any(|path| path.0 == column && path.1.as_deref() == name);
+fn with_dictionaries(schema: &Schema, encoded: &[&FieldPath]) -> Schema {
+    let encode = |field: &FieldRef, column: &str, name: Option<&str>| {
+        let is_encoded = encoded.iter().any(|path| path.0 == column && path.1.as_deref() == name);
         let dictionary = DataType::Dictionary(Box::new(DataType::Int32), Box::new(DataType::Utf8));
-        if is_coded && *field.data_type() == DataType::Utf8 {
+        if is_encoded && *field.data_type() == DataType::Utf8 {
             Field::clone(field).with_data_type(dictionary)
         } else {
             Field::clone(field)
@@ -322,10 +323,10 @@ fn with_dictionaries(schema: &Schema, coded: &[&FieldPath]) -> Schema {
     };
     let column = |column: &FieldRef| match column.data_type() {
         DataType::Struct(fields) => {
-            let fields = fields.iter().map(|field| code(field, column.name(), Some(field.name())));
+            let fields = fields.iter().map(|field| encode(field, column.name(), Some(field.name())));
             Field::clone(column).with_data_type(DataType::Struct(fields.collect()))
         }
-        _ => code(column, column.name(), None),
+        _ => encode(column, column.name(), None),
     };
     Schema::new(schema.fields().iter().map(column).collect::<Vec<_>>())
 }
@@ -389,8 +390,8 @@ pub(crate) fn for_each_batch(
     failure.into_inner().map_or(Ok(()), Err)
 }
 
-/// The labels that were sent as feedback for a model, with the columns of the SQL table `labels`. Also counts those of
-/// items that the requests of the period have not returned.
+/// The labels that were sent as feedback for a model, with the columns of the SQL table `labels`. For a ranker, also
+/// counts the labels of items that their request did not return, among the requests in `period`.
 pub(crate) async fn feedback_labels(
     recording: &LoggedTables,
     period: &Range<i64>,

@@ -104,8 +104,8 @@ async fn checked(rows: &DataFrame, condition: &RowCondition) -> Result<TableCond
     Ok(predicate)
 }
 
-/// Translates the condition for these rows, among which are all rows of their requests. A large request has its
-/// parameters only in the first row, so that row decides for the others.
+/// Translates the condition to SQL for these rows, which must be complete requests. A large request has its
+/// parameters only in the first row, so a condition on them takes its result for all rows from that row.
 pub(super) async fn translated(
     rows: &DataFrame,
     condition: &RowCondition,
@@ -113,13 +113,13 @@ pub(super) async fn translated(
     let schema = rows.schema().inner();
     let mut parts = BTreeMap::new();
     for part in condition.for_table(schema)?.request_conditions {
-        let decisions = |which: &str, holds: &str| {
-            let condition = parse_condition(rows, &format!("\"row\" {which} 0 AND ({part}) IS {holds}"))?;
+        let decisions = |comparison: &str, truth: &str| {
+            let condition = parse_condition(rows, &format!("\"row\" {comparison} 0 AND ({part}) IS {truth}"))?;
             rows.clone().filter(condition)?.select([ident("decision")])
         };
         // Lists the requests whose first row disagrees with a later one, and includes or excludes them by their ids.
         let mut sql = part.clone();
-        for (first, others, joined) in
+        for (first, others, id_clause) in
             [("TRUE", "NOT TRUE", "OR decision IN"), ("NOT TRUE", "TRUE", "AND decision NOT IN")]
         {
             // The rows that match are usually few, so they are the side that the join keeps in memory.
@@ -141,7 +141,7 @@ pub(super) async fn translated(
                 listed.extend(quoted);
             }
             if !listed.is_empty() {
-                sql = format!("({sql} {joined} ({}))", listed.join(", "));
+                sql = format!("({sql} {id_clause} ({}))", listed.join(", "));
             }
         }
         parts.insert(part, sql);
@@ -152,8 +152,8 @@ pub(super) async fn translated(
 impl SearchResult {
     async fn add(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<(), RowsError> {
         let predicate = checked(rows, condition).await?;
-        let are_missing = |column: &String| !self.is_recorded || self.missing.contains(column);
-        self.missing = predicate.missing.into_iter().filter(are_missing).collect();
+        let is_missing_everywhere = |column: &String| !self.is_recorded || self.missing.contains(column);
+        self.missing = predicate.missing.into_iter().filter(is_missing_everywhere).collect();
         self.is_recorded = true;
         let predicate = parse_condition(rows, &predicate.sql)?;
         let columns = ["decision", "request_id", "time", "row"].map(ident).into_iter();
@@ -184,7 +184,7 @@ impl SearchResult {
         if !has_any {
             return Ok(());
         }
-        // All rows of a request are in one table.
+        // Marks the requests that also have rows that do not match. All rows of a request are in this table.
         let others = rows.clone().filter(predicate.is_not_true())?.select([ident("decision")])?;
         let mut others = others.execute_stream().await?;
         while let Some(batch) = others.next().await {

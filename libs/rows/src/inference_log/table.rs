@@ -46,13 +46,13 @@ const COMMIT_TIME_MAX: Duration = Duration::from_hours(1);
 /// How often `forget` waits for commits of other nodes, and how long each time.
 const COMMITS_AWAITED: usize = 3;
 const COMMIT_WAIT: Duration = Duration::from_secs(5);
-/// Commits, and the names of removed files, are kept for one day instead of thirty and seven.
+/// Commits, and the names of removed files, are kept for one day instead of Delta's default 30 and 7 days.
 const HISTORY_KEPT: Duration = Duration::from_hours(24);
-/// Each start of a node adds a marker with its last segment. That is needed only to repeat a write after a
-/// crash.
+/// The table property that makes transaction markers expire. Each run of a node leaves a marker with the last
+/// segment that it added, which is needed only to avoid adding a segment twice after a crash.
 const MARKERS_KEPT: (&str, &str) = ("delta.setTransactionRetentionDuration", "interval 90 days");
-/// The subfolders that serve as the two locks of a local table. `forget` and the rewriting of a file exclude
-/// each other.
+/// A local table has two locks, each on a folder. This one is on the table's own folder, and keeps `forget` and
+/// the rewriting of a file from running at the same time.
 const REWRITING: &str = "";
 /// Appends share this lock, so that their files are not mistaken for those of a killed process.
 const APPENDING: &str = "_delta_log";
@@ -68,7 +68,7 @@ pub struct InferenceLogTable {
 /// The rows whose retention is over.
 pub struct Expired {
     pub condition: RowCondition,
-    /// No later row matches. In microseconds since 1970.
+    /// No row after this time matches `condition`. In microseconds since 1970.
     pub before: i64,
 }
 
@@ -111,7 +111,7 @@ impl InferenceLogTable {
     async fn lock(
         &self,
         name: &str,
-        how: fn(&File) -> std::io::Result<()>,
+        acquire: fn(&File) -> std::io::Result<()>,
     ) -> Result<Option<File>, RowsError> {
         if self.folder.url.scheme() != "file" {
             return Ok(None);
@@ -123,7 +123,7 @@ impl InferenceLogTable {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             opened => opened?,
         };
-        let locked = tokio::task::spawn_blocking(move || how(&file).map(|()| file)).await;
+        let locked = tokio::task::spawn_blocking(move || acquire(&file).map(|()| file)).await;
         Ok(Some(locked.map_err(std::io::Error::other)??))
     }
 
@@ -142,7 +142,7 @@ impl InferenceLogTable {
         }
     }
 
-    /// Commits repeat the smallest and largest value of the column `time` only, because values of other columns may
+    /// The properties of a new table. Commits store statistics only for `time`, because values of other columns may
     /// identify a person.
     fn properties(&self) -> [(String, Option<String>); 5] {
         let history = format!("interval {} seconds", (HISTORY_KEPT / self.speedup.get()).as_secs());
@@ -227,12 +227,12 @@ impl InferenceLogTable {
         Err(to_error(error))
     }
 
-    /// Deletes the files of a commit that has lost against another writer. `forget` would have to wait for them.
+    /// Deletes the files of a commit that has lost against another writer. Otherwise they would hold up `forget`.
     async fn remove_uncommitted(&self, written: &[Add], error: &DeltaTableError) -> Result<(), RowsError> {
         if !is_conflict(error) {
             return Ok(());
         }
-        // If the store's reply to a commit was lost, the commit conflicts with itself.
+        // If the store's reply to a commit was lost, its retry conflicts with it. Its files must then stay.
         let named = self.named_files().await?;
         let unnamed = written.iter().filter(|file| named.iter().all(|named| named.path() != file.path));
         self.folder.remove(unnamed.map(|file| file.path.clone()).collect()).await
@@ -264,12 +264,12 @@ impl InferenceLogTable {
 
     /// Sets `MARKERS_KEPT` on a table of an earlier release, which does not have this property.
     async fn limit_markers(&self) -> Result<(), RowsError> {
-        let (Some(table), invalid) = (self.open().await?, |error| self.error(&error)) else { return Ok(()) };
-        if table.snapshot().map_err(invalid)?.metadata().configuration().contains_key(MARKERS_KEPT.0) {
+        let (Some(table), to_error) = (self.open().await?, |error| self.error(&error)) else { return Ok(()) };
+        if table.snapshot().map_err(to_error)?.metadata().configuration().contains_key(MARKERS_KEPT.0) {
             return Ok(());
         }
         let property = [(MARKERS_KEPT.0.to_owned(), MARKERS_KEPT.1.to_owned())];
-        table.set_tbl_properties().with_properties(property.into()).await.map(drop).map_err(invalid)
+        table.set_tbl_properties().with_properties(property.into()).await.map(drop).map_err(to_error)
     }
 
     pub(super) async fn named_files(&self) -> Result<Vec<LogicalFileView>, RowsError> {
@@ -319,8 +319,7 @@ impl InferenceLogTable {
             self.remove_torn(unnamed_for)?;
         }
         let remaining_files = self.folder.data_files().await?;
-        // The files were listed before the log is read, so the log names those that were committed in
-        // between.
+        // The Delta log is read after the listing, so that a file committed in between counts as named.
         let Some(table) = self.open().await? else { return Ok(true) };
         let files = table.snapshot().map_err(|error| self.error(&error))?.log_data();
         let named: HashSet<String> = files.iter().map(|file| file.path().into_owned()).collect();
@@ -389,17 +388,17 @@ impl InferenceLogTable {
         Ok(super::query::context(&self.folder)?.read_table(files_table(paths, schema)?)?)
     }
 
-    /// Replaces the files by a single one with these rows. `changes` means that some of the files' rows are
+    /// Replaces the files by a single one with these rows. `drops_rows` means that some of the files' rows are
     /// left out. Returns false if another writer was faster.
     pub(super) async fn replace(
         &self,
         files: &[LogicalFileView],
         mut rows: impl Stream<Item = Result<RecordBatch, RowsError>> + Unpin,
-        changes: bool,
+        drops_rows: bool,
     ) -> Result<bool, RowsError> {
         let table = self.existing().await?;
         let to_error = |error| self.error(&error);
-        // A commit notices only the changes after this moment.
+        // The commit detects only conflicts that arise after the table was opened, so earlier ones are checked here.
         if !names_all(&table, files).map_err(to_error)? {
             return Ok(false);
         }
@@ -413,12 +412,12 @@ impl InferenceLogTable {
         }
         let written = writer.flush().await.map_err(to_error)?;
         let added = written.iter().cloned().map(|mut add| {
-            add.data_change = changes;
+            add.data_change = drops_rows;
             Action::Add(add)
         });
-        let removed = files.iter().map(|file| Action::Remove(file.remove_action(changes)));
-        let operation = if changes {
-            // The log must not repeat the condition, which may name the person whose data is erased.
+        let removed = files.iter().map(|file| Action::Remove(file.remove_action(drops_rows)));
+        let operation = if drops_rows {
+            // The Delta log must not repeat the condition, which may name the person whose data is erased.
             DeltaOperation::Delete { predicate: None }
         } else {
             DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX }

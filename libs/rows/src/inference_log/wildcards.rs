@@ -1,6 +1,7 @@
 //! Expands `inputs.*` in SQL to a column for each input, even if versions take it as different types of
 //! numbers, and names `inputs.age` just `age`. The engine only knows the star of a table, and would name the
-//! column by its whole path. Also lets queries use a field's own name where its column has another.
+//! column by its whole path. Also lets queries use a field's own name (the one that the model uses) if the log
+//! stores it under another name.
 
 use std::collections::HashMap;
 use std::iter::successors;
@@ -59,24 +60,24 @@ impl VisitorMut for WildcardExpander<'_> {
         if let SetExpr::Select(select) = &*query.body {
             self.use_columns(select, &mut query.order_by);
         }
-        self.in_set(&mut query.body);
+        self.expand_in_set(&mut query.body);
         ControlFlow::Continue(())
     }
 }
 
 impl WildcardExpander<'_> {
-    fn in_set(&self, set: &mut SetExpr) {
+    fn expand_in_set(&self, set: &mut SetExpr) {
         match set {
-            SetExpr::Select(select) => self.in_select(select),
+            SetExpr::Select(select) => self.expand_in_select(select),
             SetExpr::SetOperation { left, right, .. } => {
-                self.in_set(left);
-                self.in_set(right);
+                self.expand_in_set(left);
+                self.expand_in_set(right);
             }
             _ => {}
         }
     }
 
-    fn in_select(&self, select: &mut Select) {
+    fn expand_in_select(&self, select: &mut Select) {
         let scope = select.clone();
         let mut items = Vec::with_capacity(select.projection.len());
         for item in std::mem::take(&mut select.projection) {
@@ -101,7 +102,7 @@ impl WildcardExpander<'_> {
         self.use_columns(&scope, select);
     }
 
-    /// Replaces the own names of the fields of `scope` by their columns.
+    /// Replaces the own names of fields in `part` by their stored names. The tables of `scope` supply the fields.
     fn use_columns(&self, scope: &Select, part: &mut impl VisitMut) {
         let _ = visit_expressions_mut(part, |expr| {
             if let Expr::CompoundIdentifier(parts) = &*expr
@@ -176,7 +177,7 @@ impl WildcardExpander<'_> {
         });
         let named: Vec<(String, &String, &SchemaRef)> =
             joined.filter_map(|table| self.named(table)).collect();
-        // This is the star of a table.
+        // The name refers to a table, as in `t.*`, which the engine handles itself.
         if qualifier.is_empty() && named.iter().any(|(name, ..)| *name == column.value) {
             return None;
         }
@@ -203,8 +204,8 @@ impl WildcardExpander<'_> {
     }
 }
 
-/// The column that this one continues or precedes. It may hold the numbers that another version takes under the same
-/// name, and then ends with its type (see [`type_name`]), or the values from before a collision of names.
+/// The column into which `field` is merged in a result, if any. A field such as `age_float64` (see [`type_name`]) is
+/// merged into the numeric `age`. A field from before a collision of names is merged into its suffixed successor.
 fn main_column<'a>(
     field: &FieldRef,
     by_name: &HashMap<&str, &'a FieldRef>,

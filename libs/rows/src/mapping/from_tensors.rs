@@ -22,8 +22,8 @@ use crate::model::{Element, Tensor};
 /// Precedes the name of an output if another column has that name.
 pub(crate) const OUTPUT_PREFIX: &str = "predicted_";
 
-/// The columns for predictions for `rows` rows. `taken` holds the names of the other output columns, which
-/// are avoided. Outputs in `lists` become lists even if each row has one value, or its classes have columns.
+/// Converts the outputs for `rows` rows to columns, avoiding the column names in `taken`. An output in `lists`
+/// gets a list column even if it has one value per row, or also gets a column per class.
 pub fn columns(
     outputs: &[Tensor],
     rows: usize,
@@ -103,7 +103,7 @@ pub fn non_finite_values(output: &Tensor) -> usize {
     values.into_iter().flatten().filter(|value| !value.is_finite()).count()
 }
 
-/// Elements of a tensor in its own order.
+/// The elements of a tensor as a flat array.
 pub(crate) fn elements(output: &Tensor) -> Result<ArrayRef, String> {
     let raw = &output.raw;
     Ok(match output.element {
@@ -130,8 +130,8 @@ pub(crate) fn elements(output: &Tensor) -> Result<ArrayRef, String> {
     })
 }
 
-/// The program is built only for little-endian machines, so that the numbers are copied only if they are not
-/// aligned.
+/// Reinterprets the bytes as numbers, and copies them only if they are not aligned. Tensors are little-endian,
+/// as are all supported machines.
 fn numbers<T: ArrowPrimitiveType>(raw: &Bytes) -> ArrayRef {
     let is_aligned = raw.as_ptr().align_offset(align_of::<T::Native>()) == 0;
     let buffer = if is_aligned { Buffer::from(raw.clone()) } else { Buffer::from(&raw[..]) };

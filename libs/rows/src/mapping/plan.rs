@@ -1,4 +1,4 @@
-//! Decides which columns feed which inputs, and which are copied to the output. Pure.
+//! Decides which columns feed which inputs, and which are copied to the output. Does no I/O.
 
 use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
@@ -51,7 +51,7 @@ pub struct Mapping {
 impl Mapping {
     /// Describes which columns feed each input.
     pub fn describe(&self, inputs: &[ColumnSpec]) -> String {
-        let words = |(input, feed): (&ColumnSpec, &InputColumns)| match feed {
+        let describe_feed = |(input, feed): (&ColumnSpec, &InputColumns)| match feed {
             InputColumns::Default if input.absent_as.is_some() => format!("{} from no column", input.name),
             InputColumns::Default => format!("{} from its default", input.name),
             _ => format!("{} from {}", input.name, listed(feed.columns().iter().map(String::as_str))),
@@ -69,7 +69,7 @@ impl Mapping {
                 Some(format!("the columns {}", listed(several.iter().map(|(it, _)| it.name.as_str()))))
             }
         };
-        same.into_iter().chain(others.into_iter().map(words)).collect::<Vec<_>>().join("; ")
+        same.into_iter().chain(others.into_iter().map(describe_feed)).collect::<Vec<_>>().join("; ")
     }
 
     /// Warns of inputs that have no column, if the model takes records (dictionaries) whose keys may be absent.
@@ -125,7 +125,7 @@ pub struct UsedColumn {
     pub name: String,
     /// At least one input takes the values as text.
     pub is_text: bool,
-    /// The cell for a row of JSON that leaves the key out, if that is not a null.
+    /// The value to use if a JSON row omits this key; `None` for null.
     pub absent_as: Option<String>,
 }
 
@@ -193,6 +193,7 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
         feeds[input] = by_own_name.or_else(|| by_column_names(spec, &names));
     }
     feed_images(columns, inputs, &mut feeds);
+    // If the model takes records and at least one key has a column, the keys that have a substitute need none.
     let has_a_key =
         inputs.iter().zip(&feeds).any(|(input, feed)| input.absent_as.is_some() && feed.is_some());
     let may_lack = |input: &ColumnSpec| {
@@ -266,10 +267,10 @@ impl<'a> Names<'a> {
                 is_taken[index] |= self.list[index] == *name;
             }
         }
-        let mut may_have = |name: &str, index: usize| {
+        let mut claim = |name: &str, index: usize| {
             self.list[index] == name || !std::mem::replace(&mut is_taken[index], true)
         };
-        found.into_iter().map(|(name, index)| index.filter(|index| may_have(name, *index))).collect()
+        found.into_iter().map(|(name, index)| index.filter(|index| claim(name, *index))).collect()
     }
 }
 
@@ -290,7 +291,7 @@ fn by_column_names(input: &ColumnSpec, names: &Names<'_>) -> Option<InputColumns
     })
 }
 
-/// Refuses to feed a matrix by position if the names that do match contradict that.
+/// Refuses to feed a matrix by position if a column that is named like one of its features would be out of position.
 fn require_names_in_place(
     feed: &InputColumns,
     names: &Names<'_>,
@@ -322,11 +323,11 @@ fn feed_images(columns: &[FieldRef], inputs: &[ColumnSpec], feeds: &mut [Option<
     if feeds.iter().flatten().any(|feed| feed.columns().contains(images.name())) {
         return;
     }
-    let mut open = feeds
+    let mut unfed = feeds
         .iter_mut()
         .zip(inputs)
         .filter(|(feed, input)| feed.is_none() && !input.optional && input.element == Element::Bytes);
-    if let (Some((feed, _)), None) = (open.next(), open.next()) {
+    if let (Some((feed, _)), None) = (unfed.next(), unfed.next()) {
         *feed = Some(InputColumns::Column(images.name().clone()));
     }
 }
@@ -354,10 +355,10 @@ fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) 
     let fed_names: HashSet<&String> = fed.iter().collect();
     let indexes: Vec<usize> =
         (0..columns.len()).filter(|index| fed_names.contains(columns[*index].name())).collect();
-    let is_open = indexes.windows(2).any(|pair| {
+    let is_order_unknown = indexes.windows(2).any(|pair| {
         columns[pair[0] + 1..=pair[1]].iter().any(|column| ColumnTraits::new(column).has_open_order)
     });
-    if is_open {
+    if is_order_unknown {
         Err(RowsError::quoting(
             format!("cannot determine in which order the columns feed the input '{}'", input.name),
             format!(
@@ -442,7 +443,7 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
     {
         return Ok(InputColumns::Column(only.clone()));
     }
-    // A column with an odd value may be an identifier or a feature with a bad value. The columns are used
+    // A column with a non-numeric value may be an identifier or a feature with a bad value. The columns are used
     // only if all of them together fit the input; otherwise the user has to choose.
     let is_match = |column: &&&FieldRef| {
         kind_of(column.data_type()) == wanted || wanted == Kind::Number && odd_value(column).is_some()
@@ -456,6 +457,7 @@ fn rest_for(input: &ColumnSpec, free: &[&FieldRef]) -> Result<InputColumns, Rows
         }
         _ => {}
     }
+    // No choice of columns fits, so the rest builds the error message.
     let kind = if wanted == Kind::Text { "text" } else { "numbers" };
     let doubtful: Vec<String> = if wanted == Kind::Number {
         free.iter()

@@ -1,5 +1,5 @@
-//! Converts columns to the tensors that a model takes. A value that would lose something is refused, with its
-//! row.
+//! Converts columns to the tensors that a model takes. A row is refused if one of its values cannot be converted
+//! without loss.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -49,7 +49,7 @@ struct WidenedColumns {
     columns: Vec<ColumnValues>,
     /// The rows with missing values or fractions, in ascending order.
     needed_by: Vec<usize>,
-    /// The rows with integers that FP64 would round, in ascending order. They never share a tensor with those above.
+    /// The rows with integers that FP64 would round, in ascending order. They never share a tensor with `needed_by`.
     too_large: Vec<usize>,
 }
 
@@ -126,11 +126,11 @@ fn widen(
         let mut numbers = columns.iter().flat_map(|column| {
             &column.elements.as_primitive::<Float64Type>().values()[column.range(row..row + 1)]
         });
-        let is_alone = numbers.clone().nth(1).is_none();
+        let is_single_value = numbers.clone().nth(1).is_none();
         let is_large = numbers.any(|number| number.is_finite() && number.abs() >= EXACT_BELOW);
         if !invalid_rows.contains_key(&row) {
             too_large.extend(is_large.then_some(row));
-        } else if !still_invalid.contains_key(&row) && (is_alone || !is_large) {
+        } else if !still_invalid.contains_key(&row) && (is_single_value || !is_large) {
             invalid_rows.remove(&row);
             needed_by.push(row);
         }
@@ -209,6 +209,7 @@ impl InputValues<'_> {
 
     /// Number of rows from `row` on that can share a tensor with it, itself included.
     pub fn same_shape_from(&self, row: usize, rows: usize) -> usize {
+        // The tensor must end before it has both a row that needs FP64 and a row that FP64 would round.
         let conflict = self.widened.as_ref().and_then(|widened| {
             Some(first_from(&widened.needed_by, row)?.max(first_from(&widened.too_large, row)?))
         });
@@ -426,13 +427,13 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
     let wants_text = element == Element::Bytes;
     let source = column.data_type();
     if wants_text {
-        let is_fine = source.is_integer()
+        let is_convertible = source.is_integer()
             || matches!(
                 source,
                 DataType::Utf8 | DataType::Binary | DataType::Boolean | DataType::Null | DataType::Date32
             )
             || spec.takes_gaps && matches!(source, DataType::Timestamp(..) | DataType::Date64);
-        if !is_fine {
+        if !is_convertible {
             return Err(format!(
                 "it is {source}, and the model wants text; write it with CAST(… AS VARCHAR) in --query"
             ));
@@ -471,20 +472,20 @@ fn exactly(column: &ArrayRef, spec: &ColumnSpec, missing: &mut usize) -> Result<
         _ => cast_with_options(&column, &target, &options).map_err(|error| error.to_string())?,
     };
     let known_invalid: Vec<usize> = invalid.iter().map(|(index, _)| *index).collect();
-    let mut note = |index: usize, reason: String| {
+    let mut reject = |index: usize, reason: String| {
         if known_invalid.binary_search(&index).is_err() {
             invalid.push((index, reason));
         }
     };
     for index in changed(&column, &values) {
         let value = array_value_to_string(&column, index).unwrap_or_default();
-        note(index, format!("{value} does not fit {} without loss", element.name()));
+        reject(index, format!("{value} does not fit {} without loss", element.name()));
     }
     let values = if element.is_float() {
         nulls_to_nan(&values)
     } else {
         for index in (0..column.len()).filter(|index| values.null_count() > 0 && column.is_null(*index)) {
-            note(
+            reject(
                 index,
                 format!("the value is missing, and {} cannot represent missing values", element.name()),
             );
@@ -556,7 +557,7 @@ fn has_infinities(values: &ArrayRef) -> bool {
         DataType::Float16 => {
             values.as_primitive::<Float16Type>().values().iter().any(|value| value.is_infinite())
         }
-        // Without an early end, the processor compares several numbers at once.
+        // Unlike `any`, `fold` does not stop early, so the compiler can vectorize it.
         DataType::Float32 => {
             let values = values.as_primitive::<Float32Type>().values();
             values.iter().fold(false, |found, value| found | value.is_infinite())
@@ -582,8 +583,8 @@ fn nulls_to_nan(values: &ArrayRef) -> ArrayRef {
     }
 }
 
-/// Little-endian bytes, as the protocol requires. The program is built only for little-endian machines, so
-/// that most elements are not copied.
+/// Little-endian bytes, as the protocol requires. All supported machines are little-endian, so most element
+/// types need no copy.
 fn raw(elements: &ArrayRef, element: Element, range: Range<usize>) -> Bytes {
     macro_rules! bytes {
         ($kind:ty) => {

@@ -190,7 +190,7 @@ impl ScoreCollector {
         let mut notes = Vec::from_iter(note);
         match positive {
             None => notes.extend(reader_notes.iter().map(|note| for_flags(note))),
-            // Scores of the other class look like those of a very bad model.
+            // The positive class is a guess here. If the scores are for the other class, the model looks very bad.
             Some(positive)
                 if positive.parse::<f64>().is_err()
                     && reads_scores
@@ -207,7 +207,8 @@ impl ScoreCollector {
     }
 }
 
-/// The reader's advice names the settings of a manifest. Two of them are flags, and the others do not apply.
+/// Adapts a message that names manifest settings to the command line: `classes` and `score` become flags, and
+/// advice about any other setting is removed.
 fn for_flags(message: &str) -> String {
     let message = message.replace("`classes`", "--classes").replace("`score`", "--score");
     Vec::from_iter(message.split("; ").filter(|part| !part.contains('`'))).join("; ")

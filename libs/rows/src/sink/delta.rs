@@ -57,9 +57,9 @@ impl DeltaSink {
         let table_schema = table.as_ref().and_then(schema_of).unwrap_or_else(|| Arc::new(Schema::empty()));
         let binding = PartitionBinding::for_table(target.partition(), &rows, &table_schema);
         let (own, delta_columns) = own_columns(&folder, &binding.schema_with_columns())?;
-        let invalid = |error: DeltaTableError| RowsError::storage(&folder.name, error);
+        let storage_error = |error: DeltaTableError| RowsError::storage(&folder.name, error);
         let incompatible = |reason: String| other_columns(&folder.name, reason);
-        let snapshot = table.as_ref().map(DeltaTable::snapshot).transpose().map_err(invalid)?;
+        let snapshot = table.as_ref().map(DeltaTable::snapshot).transpose().map_err(storage_error)?;
         let partition_by =
             snapshot.map_or(&target.partition_by[..], |it| it.metadata().partition_columns()).to_vec();
         let (writer, indexes, columns) = match (
@@ -68,12 +68,13 @@ impl DeltaSink {
         ) {
             (Some((table, snapshot)), Ok(indexes)) => {
                 let columns = snapshot.schema().fields().cloned().collect();
-                (RecordBatchWriter::for_table(table).map_err(invalid)?, indexes, columns)
+                (RecordBatchWriter::for_table(table).map_err(storage_error)?, indexes, columns)
             }
             (Some((table, _)), Err(error)) if keeps_columns(table, target) => return Err(error),
             _ => {
-                // A column that can stay keeps its comment and its constraints.
-                let stays = |field: &FieldRef| {
+                // The table is new, or its schema is replaced. An existing column that fits the new values is reused,
+                // so that it keeps its comment and its constraints.
+                let existing_column = |field: &FieldRef| {
                     let is_fit = table_schema
                         .field_with_name(field.name())
                         .is_ok_and(|it| fits(field.data_type(), it.data_type()));
@@ -83,7 +84,7 @@ impl DeltaSink {
                     snapshot?.schema().field(field.name()).cloned()
                 };
                 let is_there = |name: &&String| {
-                    own.fields().find(name).is_some_and(|(_, it)| table.is_none() || stays(it).is_some())
+                    own.fields().find(name).is_some_and(|(_, it)| table.is_none() || existing_column(it).is_some())
                 };
                 if let Some(name) = partition_by.iter().find(|name| !is_there(name)) {
                     return Err(incompatible(format!(
@@ -94,7 +95,7 @@ impl DeltaSink {
                     own.fields()
                         .iter()
                         .zip(delta_columns)
-                        .map(|(field, new_column)| stays(field).unwrap_or(new_column)),
+                        .map(|(field, new_column)| existing_column(field).unwrap_or(new_column)),
                 );
                 let all =
                     StructType::try_new(columns.clone()).map_err(|error| incompatible(error.to_string()))?;
@@ -106,7 +107,7 @@ impl DeltaSink {
                 let schema = if table.is_some() { Arc::new((&all).try_into_arrow()?) } else { own };
                 let writer =
                     RecordBatchWriter::try_new(&folder.url, schema, Some(partition_by.clone()), None);
-                (writer.map_err(invalid)?, (0..columns.len()).collect(), columns)
+                (writer.map_err(storage_error)?, (0..columns.len()).collect(), columns)
             }
         };
         let schema = writer.arrow_schema();
@@ -156,7 +157,7 @@ impl DeltaSink {
     }
 }
 
-/// Whether the sink itself stores such values in this column, as it would in a table that it creates for them.
+/// Whether the type `values` fits the column, after the sink's own conversion to a type that Delta supports.
 pub(super) fn accepts(values: &DataType, column: &DataType) -> bool {
     let schema = Arc::new(Schema::new(vec![Field::new("", storable(values), true)]));
     fits(normalize_for_delta(&schema).field(0).data_type(), column)
@@ -238,7 +239,8 @@ fn partition_problem(table: &Schema, columns: &[String], target: &SinkTarget) ->
     target.partition().0.iter().enumerate().find_map(problem)
 }
 
-/// Only the replacement of all rows may change the columns, and readers of a change data feed cannot follow that.
+/// Whether the table's schema must stay. It may change only if all rows are replaced and the table has no change
+/// data feed, whose readers cannot follow a change of schema.
 pub(super) fn keeps_columns(table: &DeltaTable, target: &SinkTarget) -> bool {
     !target.replaces_all() || has_change_feed(table)
 }

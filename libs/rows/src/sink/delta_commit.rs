@@ -84,14 +84,14 @@ pub(super) async fn commit(
     written: &UncommittedFiles,
     run: Option<&RunKey>,
 ) -> Result<(), RowsError> {
-    let invalid = |error| RowsError::storage(&folder.name, error);
+    let storage_error = |error| RowsError::storage(&folder.name, error);
     let mut races = 0;
     let mut failures = 0;
     let mut failed = None;
     loop {
         let table = delta::writable(folder, target).await?;
         if let Some(table) = &table
-            && written.are_committed(table, run).await.map_err(invalid)?
+            && written.are_committed(table, run).await.map_err(storage_error)?
         {
             return Ok(());
         }
@@ -102,9 +102,9 @@ pub(super) async fn commit(
             } else {
                 races += 1;
             }
-            // Without a run key, a failed request that still arrives would add the rows twice.
+            // A failed commit may still reach the store later. Without a run key, a retry could add the rows twice.
             if races >= RACES_MAX || failures >= if run.is_some() { FAILURES_MAX } else { 1 } {
-                return Err(invalid(error));
+                return Err(storage_error(error));
             }
         }
         delta::require_free(folder, table.as_ref(), target)?;
@@ -117,7 +117,7 @@ pub(super) async fn commit(
             Ok(()) => return Ok(()),
             Err(error) => failed = Some((version, error)),
         }
-        // The clock's last digits keep two writers from colliding again.
+        // Backs off with jitter from the clock's microseconds, so that two writers do not collide again.
         let share = f64::from(starling_timing::since_epoch().subsec_micros() % 1_000) / 1_000.0;
         tokio::time::sleep(PAUSE_MAX.min(Duration::from_millis(20 << races)).mul_f64(share)).await;
     }

@@ -26,7 +26,7 @@ pub(super) struct FolderSink {
     is_new: bool,
     format: SinkFormat,
     existing: Option<IfExists>,
-    /// Leaves out the columns that the folders name, as long as all rows have their values.
+    /// Omits the partition columns in the path, such as `day=2026-01-31`, as long as all rows have the path's values.
     binding: PartitionBinding,
     pub warning: Option<String>,
     /// Start time in nanoseconds. It makes the file names of this run differ from those of other runs.
@@ -158,17 +158,17 @@ impl FolderSink {
 }
 
 /// Refuses a folder that has rows, unless the user chose to append or replace. Returns the files without rows
-/// that the output replaces. Files whose names begin with `ours` are ignored.
+/// that the output replaces. Files whose names begin with `own_prefix` are ignored, unless that is empty.
 pub(super) async fn require_empty(
     folder: &Folder,
     existing: Option<IfExists>,
-    ours: &str,
+    own_prefix: &str,
 ) -> Result<Vec<String>, RowsError> {
     if existing.is_some_and(|existing| existing != IfExists::Refuse) {
         return Ok(Vec::new());
     }
     let mut others = folder.data_files().await?;
-    others.retain(|name| ours.is_empty() || !name.starts_with(ours));
+    others.retain(|name| own_prefix.is_empty() || !name.starts_with(own_prefix));
     if any_has_rows(folder, &others).await? {
         let reason = "there are files in it; --write append leaves them, --write replace removes them";
         Err(RowsError::file(&folder.name, reason))

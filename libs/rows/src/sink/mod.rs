@@ -118,7 +118,7 @@ impl Sink {
         }
     }
 
-    /// Set if the rows have made the files differ from what the address suggests.
+    /// A warning if rows have other values in a partition column than the folder's path names.
     pub fn warning(&self) -> Option<&str> {
         if let Kind::Folder(sink) = &self.0 { sink.warning.as_deref() } else { None }
     }
@@ -137,7 +137,7 @@ impl Sink {
                 sink.finish().await?;
                 let committed = commit(&target, &run, &[PART.to_owned()]).await;
                 if let (Err(_), Destination::Table(table)) = (&committed, &target.destination) {
-                    // Nothing repeats this commit.
+                    // A local run never retries its commit, so the staged rows are no longer needed.
                     let _ = tokio::task::block_in_place(|| table.drop_staged(&run, PART));
                 }
                 committed

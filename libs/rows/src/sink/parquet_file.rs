@@ -39,7 +39,7 @@ pub(crate) struct ParquetFile {
     rows: usize,
 }
 
-/// A column of one row group. Objects have a writer for each of their fields.
+/// A column of one row group. A nested column has a writer for each of its leaf fields.
 struct Column {
     index: usize,
     writers: Vec<ArrowColumnWriter>,
@@ -131,8 +131,7 @@ impl Column {
     }
 }
 
-/// Disables features that cost time without benefit: dictionaries of floats, and the smallest and largest
-/// element of all lists.
+/// Disables features that cost time without benefit: dictionaries of floats, and min/max statistics of lists.
 fn properties(schema: &SchemaRef) -> Result<WriterProperties> {
     let mut properties = WriterProperties::builder().set_compression(Compression::SNAPPY);
     for leaf in ArrowSchemaConverter::new().convert(schema)?.columns() {

@@ -15,7 +15,7 @@ use crate::address::{Partition, typed};
 
 pub(super) struct PartitionBinding {
     partition: Partition,
-    /// The rows with all partition columns, in the types of the destination.
+    /// The schema of the rows with all partition columns, in the types of the destination.
     full_schema: SchemaRef,
 }
 
@@ -105,8 +105,8 @@ impl PartitionBinding {
     }
 }
 
-/// Strings are read in the destination's type. Other values keep their own, so that no cast hides a
-/// difference.
+/// Whether any value differs from `wanted`, where `None` stands for null or empty. Strings are compared in the
+/// destination's type. Other values keep their own type, so that no cast hides a difference.
 fn differs(values: &ArrayRef, destination_type: &DataType, wanted: Option<&str>) -> Result<bool, RowsError> {
     let own = storable(values.data_type());
     let Some(wanted) = wanted else {

@@ -26,7 +26,8 @@ pub struct PlannedTarget {
 }
 
 impl SinkTarget {
-    /// `kept` are the columns that the user has requested by name. Creates nothing.
+    /// Finds the table and partition that the address refers to, without creating anything. `kept` has the input
+    /// columns that the user has named for copying to the output.
     pub async fn resolve(mut self, kept: &[String]) -> Result<Self, RowsError> {
         let (name, is_folder) = match &self.destination {
             _ if self.placement.is_resolved => return Ok(self),
@@ -145,8 +146,9 @@ impl SinkTarget {
         Ok(())
     }
 
-    /// Keeps the partition columns in the files if some rows have different values than the address, because
-    /// chunks cannot agree on that later. `kept` are the columns of `source` that reach the output.
+    /// Keeps the partition columns in the files if some rows have different values than the address. This is
+    /// decided up front, because the chunks are written independently.
+    /// `kept` are the columns of `source` that reach the output.
     pub async fn fit_to(&mut self, source: Source, kept: &[String]) -> Result<(), RowsError> {
         let columns = Vec::from_iter(
             kept.iter().filter(|it| self.partition().columns().any(|own| own == *it)).cloned(),
@@ -168,7 +170,7 @@ impl SinkTarget {
         Ok(())
     }
 
-    /// `None` unless it is a folder or a table.
+    /// The target as a plan stores it; `None` unless the destination is a folder or a table.
     pub fn to_plan(&self, types: Option<OutputTypes>) -> Option<PlannedTarget> {
         let to = match &self.destination {
             Destination::Folder(name) => name.clone(),

@@ -52,7 +52,7 @@ impl fmt::Display for RunKey {
 
 /// Job name of runs that no cluster started. Their number is the time when they started, in nanoseconds.
 pub(crate) const LOCAL: &str = "run";
-/// A local run that started this much earlier is over.
+/// A local run is assumed to have ended this long after its start.
 const LOCAL_RUN_NANOS_MAX: i64 = 7 * 24 * 3600 * 1_000_000_000;
 
 impl RunKey {
@@ -182,7 +182,7 @@ impl StagedSink {
     }
 }
 
-/// DuckDB reads hidden folders too, so the name must not end like the output's.
+/// DuckDB reads hidden folders too, so a staged file must not have the extension of the output files.
 fn staged_name(target: &SinkTarget, stem: &str, format: SinkFormat) -> String {
     let mark = if target.placement.is_shared_with_older_nodes { "" } else { ".staged" };
     format!("{stem}.{}{mark}", format.file_extension())
@@ -254,7 +254,8 @@ pub struct FilesRead {
     pub is_incomplete: bool,
 }
 
-/// Reads the newest committed list. `template` is the job's `to`, whose placeholders lead to the other dates' folders.
+/// Reads the list of input files that the newest committed run has saved. `template` is the job's `to` with its
+/// date placeholders, from which the output folders of other dates are found.
 pub async fn files_read(target: &SinkTarget, template: &str, run: &RunKey) -> Result<FilesRead, RowsError> {
     let (target, own, format) = opened(target).await?;
     let is_in_table =
@@ -290,7 +291,7 @@ pub async fn files_read(target: &SinkTarget, template: &str, run: &RunKey) -> Re
             if folder.url == own.url {
                 break;
             }
-            // Earlier releases listed only the files of one folder, so this folder's list may have others.
+            // A list from an earlier release covers only its own folder, so the target folder's list is read too.
             lists.retain(|(_, it)| it.url == own.url);
         }
     }
@@ -321,7 +322,8 @@ pub async fn commit(target: &SinkTarget, run: &RunKey, parts: &[String]) -> Resu
         return block_in_place(|| table.commit(target, run, parts));
     }
     let (target, folder, format) = opened(target).await?;
-    // The list is made before the run is committed, and only once, so it never has the files of later runs.
+    // Lists the files of bad rows that this run replaces. The list is saved only once, before the commit, so it
+    // never has the files of later runs.
     let replaced = bad_rows::replaced(&folder, &target).await?;
     let list = run.staged("replaced-bad-rows");
     let is_committed = is_committed(&folder, format, run).await?;
@@ -332,7 +334,7 @@ pub async fn commit(target: &SinkTarget, run: &RunKey, parts: &[String]) -> Resu
         (SinkFormat::Delta, true) => {}
         (SinkFormat::Delta, false) => commit_table(&folder, &target, run, parts).await?,
         (_, false) => commit_files(&folder, format, &target, run, parts).await?,
-        // The process may have been killed after the receipt.
+        // The process may have been killed between writing the receipt and writing the `DONE` marker.
         (_, true) if is_last_commit(&folder, run).await? => folder.put(DONE, Vec::new()).await?,
         (_, true) => {}
     }
@@ -355,7 +357,7 @@ async fn is_last_commit(folder: &Folder, run: &RunKey) -> Result<bool, RowsError
     let others = BTreeSet::from_iter(
         runs.filter(|other| *other != run.to_string()).map(|other| format!("part-{other}-")),
     );
-    Ok(!folder.data_files().await?.iter().any(|name| others.iter().any(|theirs| name.starts_with(theirs))))
+    Ok(!folder.data_files().await?.iter().any(|name| others.iter().any(|other_prefix| name.starts_with(other_prefix))))
 }
 
 async fn commit_table(
@@ -394,15 +396,15 @@ async fn commit_files(
     run: &RunKey,
     parts: &[String],
 ) -> Result<(), RowsError> {
-    let ours = format!("part-{run}-");
+    let own_prefix = format!("part-{run}-");
     let _locked = folder.lock().await?;
     remove_half_published(folder, run).await?;
-    let mut replaced = require_empty(folder, target.existing, &ours).await?;
+    let mut replaced = require_empty(folder, target.existing, &own_prefix).await?;
     if target.existing == Some(IfExists::Replace) {
         // The list is made only once: a repeated commit must not remove the output of later runs.
         let name = run.staged("replaced");
         let data_files = folder.data_files().await?;
-        let others: Vec<String> = data_files.into_iter().filter(|name| !name.starts_with(&ours)).collect();
+        let others: Vec<String> = data_files.into_iter().filter(|name| !name.starts_with(&own_prefix)).collect();
         folder.put_if_absent(&name, others.join("\n").into_bytes()).await?;
         let content = folder.get(&name).await?.unwrap_or_default();
         replaced = String::from_utf8_lossy(&content).lines().map(str::to_owned).collect();
@@ -410,7 +412,7 @@ async fn commit_files(
     folder.remove(vec![DONE.to_owned()]).await?;
     for part in parts {
         let from = run.staged(&staged_name(target, part, format));
-        let to = format!("{ours}{part}.{}", format.file_extension());
+        let to = format!("{own_prefix}{part}.{}", format.file_extension());
         if !folder.rename(&from, &to).await? && !folder.has(&to).await? {
             if folder.has(&run.receipt()).await? {
                 // Another process has committed the run. Later runs may even have replaced its output.
@@ -438,8 +440,8 @@ async fn remove_half_published(folder: &Folder, run: &RunKey) -> Result<(), Rows
         if folder.has(&earlier.receipt()).await? {
             continue;
         }
-        let theirs = format!("part-{earlier}-");
-        let visible = folder.data_files().await?.into_iter().filter(|name| name.starts_with(&theirs));
+        let other_prefix = format!("part-{earlier}-");
+        let visible = folder.data_files().await?.into_iter().filter(|name| name.starts_with(&other_prefix));
         folder.remove(visible.collect()).await?;
     }
     Ok(())

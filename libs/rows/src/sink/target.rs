@@ -59,7 +59,7 @@ pub(super) struct ResolvedTarget {
     pub is_shared_with_older_nodes: bool,
     /// Whether a later run may be committed by an older node, which does not record the partition of bad rows.
     pub has_plain_bad_rows: bool,
-    /// The rows that the run writes: a partition of a table, or the columns that Parquet files leave to their folders.
+    /// The partition that the run writes. For Parquet files, it has the columns that appear only in folder names.
     pub partition: Partition,
     pub warning: Option<String>,
 }
@@ -169,7 +169,7 @@ impl SinkTarget {
         &self.placement.partition
     }
 
-    /// Whether the run replaces a whole table, which alone may change its columns.
+    /// Whether the run replaces a whole table. Only such a run may change the table's columns.
     pub(super) fn replaces_all(&self) -> bool {
         self.existing == Some(IfExists::Replace) && self.partition().is_entire_table()
     }

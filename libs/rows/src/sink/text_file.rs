@@ -67,10 +67,10 @@ impl TextFile {
 }
 
 impl LineFormat {
-    fn formatted(self, rows: &RecordBatch, has_names: bool) -> Result<Vec<u8>, RowsError> {
+    fn formatted(self, rows: &RecordBatch, has_header: bool) -> Result<Vec<u8>, RowsError> {
         match self {
             Self::Csv { delimiter } => {
-                let builder = csv::WriterBuilder::new().with_delimiter(delimiter).with_header(has_names);
+                let builder = csv::WriterBuilder::new().with_delimiter(delimiter).with_header(has_header);
                 let mut writer = builder.build(Vec::new());
                 writer.write(&flat(rows)?)?;
                 Ok(writer.into_inner())
@@ -94,7 +94,8 @@ fn flat(rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
     let mut columns: Vec<ArrayRef> = Vec::with_capacity(rows.num_columns());
     for (field, column) in rows.schema_ref().fields().iter().zip(rows.columns()) {
         let column = if field.data_type().is_nested() { as_json(field, column)? } else { as_text(column) };
-        // Programs read a column such as `@timestamp` by its name, which calls nothing.
+        // Only a name that could run as a spreadsheet formula is escaped. One such as `@timestamp` is harmless,
+        // and programs need it unchanged.
         let name =
             if field.name().contains(['=', '(', '|']) { marked(field.name()) } else { field.name().into() };
         fields.push(Arc::new(Field::new(name, column.data_type().clone(), true)));

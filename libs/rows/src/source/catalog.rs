@@ -33,7 +33,7 @@ use crate::quarantine::Quarantine;
 use crate::sink::PlannedTarget;
 use crate::storage::{FileHandle, ObjectBucket};
 
-/// Number of files whose tags are requested at the same time.
+/// Number of files whose tags (which change with the contents, like an ETag) are requested at the same time.
 const CONCURRENT_REQUESTS: usize = 16;
 
 /// Files of one format, with the columns they have in common.
@@ -183,7 +183,7 @@ pub(super) fn text_format(format: InputFormat) -> Option<TextFormat> {
 fn common_format(files: &[InputFile]) -> Result<InputFormat, RowsError> {
     let mut common: Option<(InputFormat, &InputFile)> = None;
     for file in files {
-        // Checking a remote file means fetching it, so a name with the same extension is taken as proof.
+        // Checking a remote file means fetching it, so the same extension is assumed to mean the same format.
         if file.file.is_remote()
             && common.is_some_and(|(_, first)| first.file_extension() == file.file_extension())
         {

@@ -40,9 +40,9 @@ struct Feed<'a> {
     input: &'a ColumnSpec,
     /// The field that has the input itself.
     own: Option<usize>,
-    /// The input is a named column: each logged matrix, the index of the column, and the number of columns.
+    /// For each logged matrix that has the input as a column: its field, the column's index, and its width.
     in_matrices: Vec<(usize, usize, usize)>,
-    /// The input is a matrix: its logged columns.
+    /// If the input is a matrix that was logged column by column, the fields of these columns.
     columns: Option<Vec<usize>>,
     /// From this time on, NULL is a missing value.
     nullable_since: Option<i64>,
@@ -53,9 +53,9 @@ struct Feed<'a> {
 /// The source of an input in one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum InputSource {
-    /// The index of one of the input's [`kinds`].
+    /// An index into the input's [`kinds`], which are its logged values with one array per group of compatible types.
     Kind(usize),
-    /// All values are missing, and no other row has one.
+    /// The input is missing in every row of the window, so there is no array to take it from.
     Gaps,
     Default,
 }
@@ -76,6 +76,7 @@ impl<'a> Feeds<'a> {
         let wanted = Vec::from_iter(inputs.iter().filter(|input| input.name != PARAMETERS_INPUT));
         let mut feeds = Vec::new();
         let mut read = IndexSet::new();
+        // Adds a logged input to the fields to read, and returns its index among them.
         let mut find = |name: &str| Some(read.insert_full(logged.find(name)?).0);
         let mut indexes = HashMap::<&str, Vec<(&str, usize, usize)>>::new();
         for (matrix, columns) in &replayed.named_matrices {
@@ -101,18 +102,18 @@ impl<'a> Feeds<'a> {
                 matrices.find_map(|(_, columns)| columns.iter().map(|column| find(column)).collect());
             let is_dropped = dropped.contains(&letters(name));
             // A missing float is logged as NaN. Other missing values are NULL, like an input that was not sent.
-            let was_no_float = || {
+            let was_integer_or_boolean = || {
                 let own = logged.find(name).map(|column| log.types_of(&LogField::named("inputs", column)));
                 own.into_iter().flatten().any(|logged| logged.is_integer() || *logged == DataType::Boolean)
             };
-            let has_gaps = input.takes_gaps && !is_dropped && (!input.element.is_float() || was_no_float());
+            let has_gaps = input.takes_gaps && !is_dropped && (!input.element.is_float() || was_integer_or_boolean());
             let nullable_since = if has_gaps { sent.get(name).copied() } else { None };
             let has_default = input.optional && !is_dropped;
             let feed = Feed { input, own: find(name), in_matrices, columns, nullable_since, has_default };
             let is_found = feed.own.is_some() || !feed.in_matrices.is_empty() || feed.columns.is_some();
             match &logged.columns[..] {
                 _ if is_found => feeds.push(feed),
-                // Exporters name a model's only input as they like.
+                // Exporters give a model's only input an arbitrary name, so the names need not match.
                 [only] if all_have_one_input && !is_dropped => feeds.push(Feed { own: find(only), ..feed }),
                 _ if has_default => {}
                 _ => {
@@ -183,7 +184,7 @@ impl<'a> Feeds<'a> {
                 columns.insert(&feed.input.name, values);
             }
             if let Some(parameters) = &parameters {
-                // Only a request's first row has a large parameter.
+                // The log stores a large parameter only in a request's first row, so all rows take it from there.
                 let firsts = requests.iter().flat_map(|(_, rows)| repeat_n(rows.start as u32, rows.len()));
                 columns.insert(
                     PARAMETERS_INPUT,
@@ -278,7 +279,7 @@ impl Feed<'_> {
 }
 
 /// Merges the arrays of one input into kinds: one array for each group of compatible types. The kinds that fit
-/// the input best come first, and within a kind the first value of a row counts.
+/// the input best come first, and each row of a kind takes the first value that is not NULL.
 fn kinds(mut candidate_arrays: Vec<ArrayRef>, input: &ColumnSpec) -> Result<Vec<ArrayRef>, RowsError> {
     candidate_arrays.retain(|values| values.null_count() < values.len());
     let takes_lists = input.row_axes().iter().any(|length| *length != 1);
@@ -304,7 +305,7 @@ fn kinds(mut candidate_arrays: Vec<ArrayRef>, input: &ColumnSpec) -> Result<Vec<
     Ok(kinds)
 }
 
-/// A type that holds the values of both without loss. Large integers lose digits as floats, so they have none.
+/// A type that holds the values of both without loss. There is none for an integer and a float.
 fn common_type(one: &DataType, other: &DataType) -> Option<DataType> {
     match (one, other) {
         _ if one == other => Some(one.clone()),

@@ -1,4 +1,4 @@
-//! Replays rows that a query has fetched from a cluster. The query needs only SQL that all releases have.
+//! Replays rows that a query has fetched from a cluster. The query uses only SQL that all releases support.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -18,6 +18,7 @@ use crate::model::{RowModel, Tensor};
 use crate::scoring::RowReceiver;
 use crate::{RowsError, single_request};
 
+/// Fetched rows of the inference log. The chosen rows are those whose predictions are wanted.
 pub struct FetchedLog {
     log: LogFiles,
     groups: Vec<RowGroup>,
@@ -91,7 +92,8 @@ impl FetchedLog {
         Ok(Self { log, groups, chosen, decisions })
     }
 
-    /// The inputs that every version requires have always been sent. Others count from their first logged value.
+    /// Returns each required input with the time since which callers have sent it. An input that every version
+    /// requires has always been sent. For any other, this is the time of its first logged value.
     pub async fn sent_inputs(&self, versions: &[Arc<dyn RowModel>]) -> Result<Vec<(String, i64)>, RowsError> {
         let required = versions.iter().flat_map(|version| version.inputs()).filter(|input| !input.optional);
         let mut counts = HashMap::<String, usize>::new();
@@ -137,7 +139,7 @@ impl FetchedLog {
         Box::pin(replay(replayed, (&self.log, &self.groups), &self.chosen, &mut receiver)).await
     }
 
-    /// Converts the first chosen rows to the inputs of a request each. Rows that do not fit the model are left out.
+    /// Converts up to `rows_max` chosen rows to one request per row. Rows that do not fit the model are left out.
     pub async fn each_alone(
         &self,
         replayed: &ReplayedModel,

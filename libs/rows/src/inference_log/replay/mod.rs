@@ -40,15 +40,16 @@ const PART_ROWS_MAX: usize = 1_024;
 #[derive(Clone)]
 pub struct ReplayedModel {
     pub model: Arc<dyn RowModel>,
-    /// The versions that `model` runs: itself, or the two of a pair.
+    /// The versions that `model` runs: one, or two if it compares versions.
     pub versions: Vec<Arc<dyn RowModel>>,
-    /// The names of matrices and of their columns. The log may have one form, and the model take the other.
+    /// The names of matrices and of their columns. The log may have a matrix where the model takes separate
+    /// columns, or the reverse.
     pub named_matrices: Vec<(String, Vec<String>)>,
-    /// Inputs that requests have had from a time on. In those requests NULL is a missing value, and in others an input
-    /// that was not sent.
+    /// Inputs, each with the time since which callers have sent it. From then on, a logged NULL is a missing value.
+    /// Before then, it means that the input was not sent.
     pub sent_inputs: Vec<(String, i64)>,
-    /// The field names that the inference log drops. A row without such an input may have had it, so it gets
-    /// no default and no missing value.
+    /// The field names that the inference log drops. The caller may have sent such an input, so a replay must not
+    /// replace it with a default or a missing value.
     pub dropped: Vec<String>,
 }
 
@@ -80,7 +81,7 @@ pub(crate) struct ChosenRow {
 pub struct SkippedRows {
     /// The indexes of the rows that could not be sent to the model, in ascending order.
     pub left_out: Vec<usize>,
-    /// The first reason of each kind, as the rest of a sentence about the version.
+    /// The first reason of each kind, worded to follow the version's name, as in "needs the input 'age'".
     pub causes: Vec<String>,
     /// The number of rows that the model has refused, and the first reason.
     pub refused: u64,
@@ -129,6 +130,7 @@ pub(crate) async fn replay(
     } else {
         requests::each_alone(chosen)
     };
+    // Refused rows are only counted, and any number of them is allowed.
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
     let mut windows = Windows::new(groups, &feeds.fields, &requests);
     while let Some(window) = windows.next().await? {
@@ -179,6 +181,7 @@ fn parts_of<'a>(
 }
 
 /// Scores one complete request or a batch of independent rows. Blocks the thread.
+/// The outer error ends the replay, while the inner one affects only this request.
 fn score(
     scorer: &RowScorer,
     rows: &RecordBatch,

@@ -25,6 +25,7 @@ pub(super) struct Request {
     pub sent_at: Option<i64>,
 }
 
+/// Makes a separate request of each chosen row.
 pub(super) fn each_alone(chosen: &[ChosenRow]) -> Vec<Request> {
     let alone = |(index, row): (usize, &ChosenRow)| Request {
         rows: vec![(row.group, row.position)],
@@ -37,6 +38,7 @@ pub(super) fn each_alone(chosen: &[ChosenRow]) -> Vec<Request> {
 /// Rows of one request that follow each other in a row group.
 #[derive(Debug, Clone, Copy)]
 struct Run {
+    /// The index of the run's first row in its request.
     first_row: u32,
     group: u32,
     position: u32,
@@ -62,12 +64,12 @@ pub(super) async fn complete(
             let batch = batch?;
             for_each_row(&batch, |at, decision, row, time| {
                 let index = group_indexes[batch.position + at];
-                let number = *request_indexes.entry(decision.to_owned()).or_insert(requests.len());
-                if number == requests.len() {
+                let request_index = *request_indexes.entry(decision.to_owned()).or_insert(requests.len());
+                if request_index == requests.len() {
                     let request = Request { sent_at: chosen[index].sent_at, ..Request::default() };
                     requests.push((time, request, Vec::new()));
                 }
-                let (_, request, _) = &mut requests[number];
+                let (_, request, _) = &mut requests[request_index];
                 request.chosen.push((row, index));
             })?;
         }
@@ -76,8 +78,8 @@ pub(super) async fn complete(
         for batch in rows.read(&fields, None).await? {
             let batch = batch?;
             for_each_row(&batch, |at, decision, row, _| {
-                let Some(number) = request_indexes.get(decision) else { return };
-                let (_, _, runs) = &mut requests[*number];
+                let Some(request_index) = request_indexes.get(decision) else { return };
+                let (_, _, runs) = &mut requests[*request_index];
                 let position = (batch.position + at) as u32;
                 let is_continued = |run: &&mut Run| {
                     (run.group, run.position + run.length, run.first_row + run.length)
@@ -105,23 +107,23 @@ pub(super) async fn complete(
     Ok(complete)
 }
 
-/// Puts the rows of a request in order. Of a row that was logged twice, one copy counts.
+/// Puts the rows of a request in order. A row that was logged twice is used once, and a gap means erased rows.
 fn rows_of(mut runs: Vec<Run>, remaining: usize) -> Result<Vec<(u32, u32)>, SkipReason> {
     runs.sort_by_key(|run| run.first_row);
     let mut rows = Vec::new();
     for Run { first_row, group, position, length } in runs {
-        let known = (rows.len() as u32).checked_sub(first_row).ok_or(SkipReason::ErasedRows)?;
+        let duplicates = (rows.len() as u32).checked_sub(first_row).ok_or(SkipReason::ErasedRows)?;
         if (first_row + length) as usize > remaining {
             return Err(SkipReason::TooManyRows);
         }
-        rows.extend((known..length).map(|at| (group, position + at)));
+        rows.extend((duplicates..length).map(|at| (group, position + at)));
     }
     Ok(rows)
 }
 
-/// Calls `take` with the index in the batch, the prediction id, the number in its request and the time of
+/// Calls `visit` with the index in the batch, the prediction id, the number in its request and the time of
 /// each row.
-fn for_each_row(batch: &LogBatch, mut take: impl FnMut(usize, &str, u32, i64)) -> Result<(), RowsError> {
+fn for_each_row(batch: &LogBatch, mut visit: impl FnMut(usize, &str, u32, i64)) -> Result<(), RowsError> {
     let column = |index: usize, data_type: &DataType| -> Result<ArrayRef, RowsError> {
         let missing = || {
             RowsError::storage("a file of the inference log", "it has no column `decision`, `row` or `time`")
@@ -134,7 +136,7 @@ fn for_each_row(batch: &LogBatch, mut take: impl FnMut(usize, &str, u32, i64)) -
     let rows = rows.as_primitive::<Int64Type>();
     let times = times.as_primitive::<Int64Type>();
     for (at, decision) in decisions.as_string::<i32>().iter().enumerate() {
-        take(at, decision.unwrap_or_default(), rows.value(at) as u32, times.value(at));
+        visit(at, decision.unwrap_or_default(), rows.value(at) as u32, times.value(at));
     }
     Ok(())
 }

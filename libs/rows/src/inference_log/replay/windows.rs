@@ -93,10 +93,10 @@ impl<'a> Windows<'a> {
         let wanted = std::mem::take(&mut self.waiting_rows);
         let all = joined(&batches, self.fields.len())?;
         // The rows of a request that is only partly read wait for a later window.
-        let (mut ready, others): (Vec<u32>, Vec<u32>) = (0..wanted.len() as u32)
+        let (mut ready, incomplete): (Vec<u32>, Vec<u32>) = (0..wanted.len() as u32)
             .partition(|at| self.unread_counts[wanted[*at as usize].request as usize] == 0);
-        self.waiting_rows.extend(others.iter().map(|at| wanted[*at as usize]));
-        self.waiting_batches.push(rows_at(&all, others)?);
+        self.waiting_rows.extend(incomplete.iter().map(|at| wanted[*at as usize]));
+        self.waiting_batches.push(rows_at(&all, incomplete)?);
         ready.sort_unstable_by_key(|at| (wanted[*at as usize].request, wanted[*at as usize].row));
         let first_rows =
             ready.iter().map(|at| wanted[*at as usize]).enumerate().filter(|(_, it)| it.row == 0);
@@ -119,13 +119,14 @@ impl<'a> Windows<'a> {
     }
 }
 
-/// Joins batches of files that may store a field in different types. Each type is NULL in the rows of other files.
+/// Joins batches of files that may store a field in different types. The field gets an array for each type,
+/// which is NULL in the rows of the files that do not use that type.
 fn joined(batches: &[LogBatch], fields: usize) -> Result<LogBatch, RowsError> {
     let field = |field: usize| {
         let types =
             batches.iter().flat_map(|batch| batch.fields[field].iter().map(|it| it.data_type()).enumerate());
         let mut types: IndexSet<(usize, &DataType)> = types.collect();
-        types.sort_by(|one, other| one.0.cmp(&other.0));
+        types.sort_by(|(index, _), (other_index, _)| index.cmp(other_index));
         let concat_type = |(index, data_type): (usize, &DataType)| {
             let part = |batch: &LogBatch| {
                 let stored = batch.fields[field].get(index).filter(|values| values.data_type() == data_type);

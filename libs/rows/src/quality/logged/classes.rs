@@ -42,7 +42,8 @@ impl ModelClasses {
             return Ok(Self { known, columns: listed.into_iter().map(Some).collect() });
         }
         let mut columns = vec![None; count];
-        // A single score may be that of class 0, which shows once both classes are predicted.
+        // The classes 0 and 1 are assumed to be in this order. However, a single score may belong to class 0, so its
+        // class is inferred from the scores once both classes have been predicted.
         let is_observable = width == 1 && known.len() == 2;
         if count == 2 && !known.is_empty() && are_indexes(&known, 2) && !is_observable {
             return Ok(Self { known: indexes(2), columns: indexes(2).into_iter().map(Some).collect() });
@@ -69,6 +70,7 @@ impl ModelClasses {
                     (2, _) => usize::from(lean(mean) > 0.0),
                     _ => largest(mean),
                 };
+                // If two classes claim the same column, the order stays unknown.
                 if columns[column].replace(class.clone()).is_some() {
                     return Ok(Self { known, columns: vec![None; count] });
                 }
@@ -81,14 +83,15 @@ impl ModelClasses {
     pub(super) fn complete(&mut self, labels: &[String]) {
         let count = self.columns.len();
         let all = sorted(self.known.iter().chain(labels));
-        // The labels 1 and 2 may as well be two of the classes 1 to 3.
+        // Labels count as column indexes only if they include the first and the last index. The labels 1 and 2 alone
+        // could belong to the classes 0 to 2 or 1 to 3.
         let has_both_ends = [0, count - 1].iter().all(|end| labels.contains(&end.to_string()));
         let is_numbered = if self.known.is_empty() {
             has_both_ends && are_indexes(labels, count)
         } else {
             are_indexes(&self.known, count)
         };
-        // Without predicted classes nothing confirms the order of names.
+        // Tries numbered classes, and then sorted names. The second guess needs a known class to confirm it.
         let guesses = [is_numbered.then(|| indexes(count)), (!self.known.is_empty()).then_some(all)];
         let fits = |guess: &Vec<String>| {
             let mut pairs = self.columns.iter().zip(guess);

@@ -33,9 +33,9 @@ pub trait ModelLoader {
 /// The two versions of a comparison, the baseline first.
 pub struct Pair<Loader> {
     pub versions: [String; 2],
-    /// The id of a prediction names the assigned version by this number.
+    /// For each version, the number that stands for it inside a prediction id.
     pub ordinals: [u64; 2],
-    /// Such a version is never replayed, so the sample has only rows that it has served.
+    /// A version with side effects is never replayed, so the sample has only rows that it has served.
     pub has_side_effects: [bool; 2],
     pub shadows: LogFiles,
     pub loader: Loader,
@@ -278,10 +278,11 @@ fn measure(
     live_requests: [AssignedRequests; 2],
     (custom, cells): (&CustomMetrics, &[Cell]),
 ) -> Result<u64, String> {
-    let usual = reader.score_interpretation(&comparison.baseline.version, &side_predictions[0]);
+    let baseline_interpretation = reader.score_interpretation(&comparison.baseline.version, &side_predictions[0]);
+    // A reading describes how a version's outputs are interpreted, such as its task and its positive class.
     let readings = [
         reader.reading(&comparison.baseline.version, &side_predictions[0], None)?,
-        reader.reading(&comparison.candidate.version, &side_predictions[1], Some(&usual))?,
+        reader.reading(&comparison.candidate.version, &side_predictions[1], Some(&baseline_interpretation))?,
     ];
     let row = |case: &Case, side: usize| LabelledRow {
         index: case.predictions[side].map_or(0, |(_, index)| index),
@@ -330,6 +331,7 @@ fn measure(
         [baseline, candidate, differences]
     };
     let mut failed: Vec<bool> = cases.iter().map(|case| !is_scored(case, 1)).collect();
+    // If the candidate has failed more live requests than the baseline, a matching share of rows counts as failed.
     let excess = live_requests[1].excess_over(live_requests[0]);
     comparison.live_failures = add_failures(&mut failed, excess, |row| cases[row].origin.id);
     report.notes.extend((excess > 0.0).then(|| {

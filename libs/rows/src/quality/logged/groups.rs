@@ -1,4 +1,4 @@
-//! Computes the metrics of each version: in all, in each period and in each segment.
+//! Computes the metrics of each version: overall, in each period and in each segment.
 //! A segment is the rows with one value of a field. A unit is a group of correlated rows, such as those of one user.
 //! A group is one line of the report. Its `GroupKey` has the dictionary numbers of a version, a period, a segment
 //! field and a value. `NONE` as the period means all periods, and as the field all segments.
@@ -22,7 +22,7 @@ use crate::{RowsError, cores};
 /// Maximum number of rows of the groups that the cores measure at the same time. A group with more than a
 /// core's share is measured alone, to save memory.
 const ROWS_AT_ONCE_MAX: usize = 6_000_000;
-/// Maximum number of groups for the periods of segments, which keeps a report below the size limit of a
+/// Maximum number of groups that cover one segment in one period. It keeps a report below the size limit of a
 /// message.
 const SEGMENT_PERIODS_MAX: usize = 5_000;
 

@@ -33,11 +33,11 @@ const WORKING_BYTES: usize = 20;
 const COMPARING_BYTES: usize = 80;
 /// Replaces the segment field in a `GroupKey` whose value is a predicted class.
 pub(super) const BY_CLASS: u16 = NONE - 1;
-/// A version without a class output is counted by its highest score. The column is added to this number.
+/// If a version has no class output, a row's class number is this offset plus the column of its highest score.
 pub(super) const FIRST_COLUMN: u16 = 2 * VALUES_MAX as u16;
 
-/// Identifies a group of rows by the numbers of its version, period, segment field and value. The period and the
-/// field are [`NONE`] for all of them.
+/// Identifies a group of rows by the numbers of its version, period, segment field and value. [`NONE`] as the period
+/// means all periods, and as the field all segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct GroupKey(u64);
 
@@ -151,7 +151,7 @@ impl JoinedRows {
 pub(super) struct Join<'a> {
     pub query: &'a QualityQuery,
     pub periods: Periods<'a>,
-    /// Predictions up to this time are old enough.
+    /// Predictions up to this time are old enough for their labels to have arrived.
     pub complete_until: i64,
     pub key: &'a [LogField],
     /// Rows without a unit have their key as their unit.
@@ -162,7 +162,7 @@ pub(super) struct Join<'a> {
     pub outputs: &'a ChosenOutputs,
     pub custom: &'a CustomMetrics,
     pub labels: &'a LabelIndex,
-    /// The value of predictions without a label.
+    /// The default label for predictions without one, as an index into the values of `labels`.
     pub missing: Option<u32>,
     pub hash: &'a HashFunction,
     /// Whether each labelled row keeps its `LogPosition`, which a comparison needs for its replay.
@@ -176,7 +176,7 @@ const FIXED_FIELDS: usize = 10;
 
 impl Join<'_> {
     pub(super) fn run(&self, groups: &[RowGroup]) -> Result<JoinedRows, RowsError> {
-        // A field that the log does not have costs nothing to read.
+        // An unneeded field gets the empty name, which matches no column. It keeps its position, but is not read.
         let only_if = |is_needed: bool, name: &str| LogField::column(if is_needed { name } else { "" });
         let [job, run] = SupersededRuns::fields()
             .map(|it| if self.superseded.is_empty() { LogField::column("") } else { it });
@@ -262,8 +262,9 @@ impl Join<'_> {
         )?;
         drop(shared);
 
+        // Counts the rows without holding the lock.
         let mut counts = FastMap::<GroupKey, JoinCounts>::default();
-        let mut kept = Vec::new();
+        let mut labelled_rows = Vec::new();
         let threshold = self.query.threshold.unwrap_or(0.5);
         let mut scores = FastMap::<u16, Coverage>::default();
         for (at, (&row, &label_match)) in rows.iter().zip(&label_matches).enumerate() {
@@ -276,7 +277,7 @@ impl Join<'_> {
             unlabelled.without_key += u64::from(label_match.is_none());
             unlabelled.other_time += u64::from(label_match == Some(LabelMatch::OtherTime));
             unlabelled.conflict += u64::from(label_match == Some(LabelMatch::Conflict));
-            kept.extend(label.map(|label| (at, row, label)));
+            labelled_rows.extend(label.map(|label| (at, row, label)));
             let class = match classes[at] {
                 NONE => match outputs.score(row).1 {
                     [score] => FIRST_COLUMN + u16::from(reaches(*score, threshold)),
@@ -323,13 +324,14 @@ impl Join<'_> {
         shared.unlabelled.without_key += unlabelled.without_key;
         shared.unlabelled.other_time += unlabelled.other_time;
         shared.unlabelled.conflict += unlabelled.conflict;
+        // Stores the labelled rows, and charges their memory to the budget.
         let known = shared.versions.texts().count();
         shared.labelled.resize_with(known, VersionRows::default);
         let bytes = |shared: &JoinedRows| shared.labelled.iter().map(VersionRows::bytes).sum::<usize>();
         let before = bytes(&shared);
         // A version keeps the terms of each custom metric, and a group copies them.
-        let mut custom_bytes = kept.len() * self.custom.names.len() * 2 * size_of::<RatioTerm>();
-        for (at, row, label) in kept {
+        let mut custom_bytes = labelled_rows.len() * self.custom.names.len() * 2 * size_of::<RatioTerm>();
+        for (at, row, label) in labelled_rows {
             let Some(version) = shared.labelled.get_mut(usize::from(versions[at])) else { continue };
             let index = version.predictions.push(outputs.score(row), classes[at]);
             version.rows.push(LabelledRow {

@@ -79,7 +79,8 @@ pub(super) enum JoinKey<'a> {
 }
 
 impl<'a> JoinKey<'a> {
-    /// `007` is the number 7 only if `is_numeric`, because the other side of the join has lost such zeros.
+    /// `is_numeric` means that the other side of the join stores numbers, which have no leading zeros. Only then is
+    /// `007` read as 7.
     pub(super) fn from_text(text: &'a [u8], is_numeric: bool) -> Self {
         let integer = || {
             let text = if is_numeric { text.trim_ascii() } else { text };
@@ -106,7 +107,7 @@ impl<'a> JoinKey<'a> {
     }
 }
 
-/// Calls `take` with the index and the key of each row that has one. A text that is a number is given both ways.
+/// Calls `take` for each row that has a key, with its index, its key and, if it was read from text, that text.
 pub(super) fn for_each_key(
     keys: &ArrayRef,
     is_numeric: bool,

@@ -1,4 +1,5 @@
-//! Finds the label of a prediction by its key and time, and tracks the outcome for each label.
+//! Finds the label of a prediction by its key and time, and tracks whether each label was matched.
+//! A prediction's window is the time after it in which a label counts for it.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,8 +25,8 @@ pub(super) struct Entry {
     value: u32,
     /// Index, among the key's labels, at which the run of equal values that includes this label starts.
     same_since: u32,
-    /// Set in the first label after a prediction: the exclusive end index of the labels in that prediction's
-    /// window, plus 1. The largest such value is kept; 0 means unset.
+    /// How far the windows that start at this label extend. A window that covers the key's labels `start..end` raises
+    /// this to `end + 1` in the label at `start`. 0 means that no window starts here.
     reach: AtomicU32,
     /// Whether some prediction has this key. Set only in the key's first label.
     is_predicted: AtomicBool,

@@ -87,7 +87,7 @@ pub(super) struct LabelIndex {
     missing_words: BTreeMap<String, u64>,
 }
 
-/// The messages of a source name the flags of `starling run`.
+/// Replaces the flags of `starling run` in a message of a `Source` by the corresponding `labels` settings.
 fn with_field_names(text: &str) -> String {
     text.replace("--query", "labels.query").replace("--text", "labels.text").replace("--csv ", "labels.csv: ")
 }
@@ -140,6 +140,7 @@ impl LabelIndex {
                 wanted.len() - 1
             })
         });
+        // The column `row` is optional, so the error is discarded and needs no setting name.
         let row = if rules.is_per_request { used("", "row", false).ok() } else { None };
         let mut labels = Self { has_rows: row.is_some(), ..Self::new(rules) };
         labels.times = time.map(|_| TimeReader::new(table.time_zone.as_deref())).transpose()?;
@@ -267,8 +268,9 @@ impl LabelIndex {
         let rows = rows.map(integers).transpose()?;
         let before = self.unsorted.len();
         let JoinRules { times: predicted, after, .. } = &self.rules;
-        // A day is longer than 24 hours when the clocks are put back.
-        let useful = predicted.start.saturating_sub(2 * DAY_US)..predicted.end.saturating_add(*after);
+        // A label with only a date has the time at which its day began. The margin is two days, because a day is
+        // longer than 24 hours when the clocks are put back.
+        let matchable_times = predicted.start.saturating_sub(2 * DAY_US)..predicted.end.saturating_add(*after);
         for (index, (key, value)) in keys.into_iter().zip(values).enumerate() {
             let Some(value) = *value else { continue };
             let key = match &rows {
@@ -280,7 +282,7 @@ impl LabelIndex {
             self.counts.read += 1;
             match key.zip(times.map_or_else(|| Some(LabelTime::default()), |times| times[index])) {
                 None => self.counts.incomplete += 1,
-                Some((_, time)) if times.is_some() && !useful.contains(&time.micros) => {
+                Some((_, time)) if times.is_some() && !matchable_times.contains(&time.micros) => {
                     self.counts.outside_range += 1
                 }
                 Some((key, time)) => self.unsorted.push(Entry::new(key, time, value)),
@@ -299,8 +301,8 @@ impl LabelIndex {
         self.counts.duplicates = (all - self.entries.len()) as u64;
         if self.counts.incomplete > 0 {
             let count = self.counts.incomplete;
-            let lack = if self.times.is_some() { "key or time" } else { "key" };
-            self.notes.push(format!("{count} labels are left out because they have no {lack}."));
+            let missing_part = if self.times.is_some() { "key or time" } else { "key" };
+            self.notes.push(format!("{count} labels are left out because they have no {missing_part}."));
         }
         self.notes.extend(self.missing_words.iter().map(|(word, rows)| {
             format!("{rows} rows have '{word}' as their label, which counts as no label; if it is a class, list it in `classes`.")

@@ -1,6 +1,6 @@
 //! Measures a ranker by the lists that it has returned. An item that was not shown has no label.
 //!
-//! Clicks follow the position, so a replay or a shadow favours the version that was served. Only requests
+//! Users click more on items near the top, so a replay or a shadow favours the version that was served. Only requests
 //! that a rollout has assigned can compare two rankers, each on its own requests.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,7 +109,7 @@ pub(super) async fn report(
     match pair {
         None => report.groups = by_group(join, &read, &requests)?,
         Some(pair) => {
-            let count = |is_it: fn(&&Request) -> bool| requests.iter().filter(is_it).count() as u64;
+            let count = |predicate: fn(&&Request) -> bool| requests.iter().filter(predicate).count() as u64;
             let causes = [
                 (UnusableCause::PartOfList, partial as u64),
                 (UnusableCause::WrongType, unusable),
@@ -132,8 +132,8 @@ fn gain(label: &Value) -> Option<f64> {
     }
 }
 
-/// Reads the ranked requests with their returned items, and the assigned requests that have failed. Any row
-/// represents its request, because the others may have been erased.
+/// Reads the ranked requests with their returned items, and the assigned requests that have failed. A request
+/// is recognized by whichever of its rows remain, because some may have been erased.
 fn read(
     measurement: &QualityMeasurement<'_>,
     join: &Join<'_>,
@@ -181,6 +181,7 @@ fn add(
     };
     let id_of = |row: usize| JoinKey::from_text(decisions.value(row).as_bytes(), false).fingerprint();
     let assigned_ordinal = |row: usize| (measurement.assignment_of)(decisions.value(row))?.ordinal;
+    // Keeps every returned item, and the first row of each request that was ranked, or was assigned and failed.
     let is_relevant = |row: &usize| {
         let starts_request = || *row == 0 || decisions.value(*row - 1) != decisions.value(*row);
         let is_assigned_failure = || !is_ok[*row] && assigned_ordinal(*row).is_some();
@@ -289,7 +290,7 @@ fn by_group(join: &Join<'_>, read: &Requests, requests: &[Request]) -> Result<Ve
     Ok(groups)
 }
 
-/// Also returns the number of requests that have scores.
+/// Returns the number of requests that have scores, and their metrics.
 fn measured(requests: &[&Request]) -> (u64, MetricValues) {
     let (scores, units): (Vec<ListScores>, Vec<u64>) =
         requests.iter().filter_map(|it| Some((it.scores?, it.unit))).unzip();

@@ -6,6 +6,7 @@
 //! inference log ─────────┘            and counters
 //! ```
 //!
+//! The step `reading` decides how each version's outputs are interpreted as classes, scores or numbers.
 //! Memory grows with the labels and the labelled rows, and not with the predictions.
 
 mod bins;
@@ -212,7 +213,7 @@ impl QualityMeasurement<'_> {
         Ok(report)
     }
 
-    /// The task as far as the outputs show it. It names the unknown metrics as long as there are no labels.
+    /// Guesses the task from the outputs. While there are no labels, it decides which metrics are listed as unknown.
     fn likely_task(&self, outputs: &ChosenOutputs, joined: &JoinedRows) -> Task {
         let classes = joined.classes.texts().count();
         let is_classifier = classes > 0 || outputs.names().any(self.names.is_probability);

@@ -14,7 +14,7 @@ use super::labels::LabelIndex;
 use crate::RowsError;
 use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
 
-/// Maximum number of unknown keys that are tried again.
+/// Maximum number of unknown keys that are checked for a near miss.
 const KEYS_MAX: usize = 100_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,7 +65,7 @@ fn without_midnight(text: &str) -> &str {
         .map_or(text, |(date, _)| date)
 }
 
-/// A fingerprint that ignores all of the causes.
+/// A fingerprint that ignores every kind of difference in [`Cause`].
 fn loose_fingerprint(texts: &[&str]) -> u64 {
     texts.iter().fold(0, |all, text| {
         let text = without_midnight(text.trim()).to_lowercase();

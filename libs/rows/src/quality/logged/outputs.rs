@@ -191,7 +191,7 @@ pub(super) struct Predictions {
     pub width: usize,
     /// A row without scores, or with another number of them, is filled with NaN.
     scores: Vec<f64>,
-    /// The number of each row's predicted class.
+    /// The dictionary code of each row's predicted class.
     pub classes: Vec<u16>,
 }
 
@@ -226,7 +226,7 @@ impl Predictions {
         rows.filter(|(scores, _)| scores.iter().all(|score| score.is_finite()))
     }
 
-    /// Whether the version predicts two classes, and its single score is not that of one of them.
+    /// Whether the version predicts two classes, and its single score cannot be the score of either class.
     pub(super) fn score_contradicts_classes(&self) -> bool {
         let mut by_class = ScoresByClass::default();
         self.finite()

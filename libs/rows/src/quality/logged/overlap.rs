@@ -1,6 +1,5 @@
 //! Measures how many of the baseline ranker's top items the candidate version would have returned too. The
-//! scores of that version come from its shadow traffic, or else from a replay. A `Candidate` here is an item to
-//! be ranked.
+//! scores of that version come from its shadow traffic, or else from a replay.
 
 use std::collections::BTreeMap;
 
@@ -20,19 +19,19 @@ use crate::inference_log::replay::ChosenRow;
 use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
 use crate::quality::plain;
 
-/// Only this many of the newest candidates are scored again.
-const CANDIDATES_MAX: usize = 20_000;
+/// Only this many of the newest items are scored again.
+const ITEMS_MAX: usize = 20_000;
 
-struct Candidate {
+struct RankedItem {
     row: i64,
     rank: i64,
     location: ChosenRow,
-    /// The other version's score.
+    /// The candidate version's score.
     score: Option<f64>,
 }
 
 /// Keyed by time and prediction id.
-type Requests = BTreeMap<(i64, String), Vec<Candidate>>;
+type Requests = BTreeMap<(i64, String), Vec<RankedItem>>;
 
 pub(super) async fn note(
     measurement: &QualityMeasurement<'_>,
@@ -69,19 +68,19 @@ async fn overlaps(
         |scores: &[f64]| if let [only] = scores { Some(*only) } else { scores.get(column?).copied() };
     add_shadow(measurement, pair, &mut requests, score_of).await?;
     let are_all_scored =
-        |candidates: &[Candidate]| candidates.iter().all(|candidate| candidate.score.is_some());
-    if !requests.is_empty() && !requests.values().any(|candidates| are_all_scored(candidates)) {
+        |items: &[RankedItem]| items.iter().all(|item| item.score.is_some());
+    if !requests.is_empty() && !requests.values().any(|items| are_all_scored(items)) {
         let mut all = Vec::from_iter(requests.values_mut().flatten());
-        let chosen = Vec::from_iter(all.iter().map(|candidate| candidate.location));
+        let chosen = Vec::from_iter(all.iter().map(|item| item.location));
         let model = pair.loader.load(1).await.map_err(RowsError::Refused)?;
         let keep = |at: usize, (_, scores): (&str, &[f64]), _| all[at].score = score_of(scores);
         Box::pin(replay(measurement, model, groups, &chosen, &mut Dictionary::default(), keep)).await?;
     }
-    let share = |candidates: &Vec<Candidate>| {
-        let scores = candidates.iter().map(|candidate| candidate.score).collect::<Option<Vec<_>>>()?;
+    let share = |items: &Vec<RankedItem>| {
+        let scores = items.iter().map(|item| item.score).collect::<Option<Vec<_>>>()?;
         let shared =
-            best_first(&scores).into_iter().take(k).filter(|at| candidates[*at].rank <= k as i64).count();
-        Some(shared as f64 / k.min(candidates.len()) as f64)
+            best_first(&scores).into_iter().take(k).filter(|at| items[*at].rank <= k as i64).count();
+        Some(shared as f64 / k.min(items.len()) as f64)
     };
     Ok(requests.values().filter_map(share).collect())
 }
@@ -94,14 +93,14 @@ fn column_of_class(query: &QualityQuery, version: &str) -> Option<usize> {
     matrix.classes.iter().position(|known| plain(known) == class)
 }
 
-/// The candidates of the newest requests that this version has ranked, in the order of their rows.
+/// The items of the newest requests that this version has ranked, in the order of their rows.
 fn newest(
     measurement: &QualityMeasurement<'_>,
     version: &str,
     groups: &[RowGroup],
 ) -> Result<Requests, RowsError> {
     let fields = ["time", "decision", "row", "rank", "version"].map(LogField::column);
-    // Holds the requests, the number of candidates, and the time before which requests have been dropped.
+    // Holds the requests, the number of items, and the time before which requests have been dropped.
     let kept = Mutex::new((Requests::new(), 0, measurement.query.from_us));
     for_each_batch(groups, &fields, |group, batch| {
         let Some([times, decisions, rows, ranks, versions]) = batch
@@ -127,14 +126,14 @@ fn newest(
                 ChosenRow { group: group as u32, position: (batch.position + at) as u32, sent_at: None };
             let request =
                 requests.entry((times.value(at), decisions.as_string::<i32>().value(at).to_owned()));
-            request.or_default().push(Candidate {
+            request.or_default().push(RankedItem {
                 row: rows.value(at),
                 rank: ranks.value(at),
                 location,
                 score: None,
             });
             *count += 1;
-            while *count > CANDIDATES_MAX
+            while *count > ITEMS_MAX
                 && let Some(((time, _), oldest)) = requests.pop_first()
             {
                 *count -= oldest.len();
@@ -146,7 +145,7 @@ fn newest(
     let (mut requests, _, from) = kept.into_inner();
     // A gap in the ranks means that items have been erased.
     requests.retain(|(time, _), all| *time >= from && all.iter().all(|it| it.rank <= all.len() as i64));
-    requests.values_mut().for_each(|candidates| candidates.sort_unstable_by_key(|candidate| candidate.row));
+    requests.values_mut().for_each(|items| items.sort_unstable_by_key(|item| item.row));
     Ok(requests)
 }
 
@@ -165,7 +164,7 @@ async fn add_shadow(
     );
     let candidate = &pair.versions[1..];
     let by_id = Mutex::new(BTreeMap::from_iter(
-        requests.iter_mut().map(|((_, id), candidates)| (id.as_str(), candidates)),
+        requests.iter_mut().map(|((_, id), items)| (id.as_str(), items)),
     ));
     for_each_batch(&groups, &fields, |_, batch| {
         let [decisions, rows, versions, others @ ..] = &batch.fields[..] else { return Ok(()) };
@@ -178,9 +177,9 @@ async fn add_shadow(
         let matches_version = Codes::new(versions)?.is_any_of(candidate);
         let mut by_id = by_id.lock();
         for at in (0..batch.rows).filter(|at| matches_version[*at]) {
-            let Some(candidates) = by_id.get_mut(decisions.as_string::<i32>().value(at)) else { continue };
-            if let Ok(found) = candidates.binary_search_by_key(&rows.value(at), |candidate| candidate.row) {
-                candidates[found].score = score_of(outputs.score(at).1);
+            let Some(items) = by_id.get_mut(decisions.as_string::<i32>().value(at)) else { continue };
+            if let Ok(found) = items.binary_search_by_key(&rows.value(at), |item| item.row) {
+                items[found].score = score_of(outputs.score(at).1);
             }
         }
         Ok(())

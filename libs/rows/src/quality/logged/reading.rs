@@ -91,7 +91,7 @@ pub(super) struct VersionReader {
 /// A class is an index into `classes`; [`NONE`] leaves a row out.
 struct Classifier {
     classes: Arc<[String]>,
-    /// The class of each of the reader's labels, of each predicted class, and of each column.
+    /// These map an index in `QueryReader::labels`, the number of a predicted class, and a score column to a class.
     class_by_label: Vec<u16>,
     class_by_output: Vec<u16>,
     class_by_column: Vec<u16>,
@@ -111,7 +111,7 @@ fn index_in(classes: &[String], class: &str) -> u16 {
 }
 
 impl<'a> QueryReader<'a> {
-    /// `joined` has the value of each joined row.
+    /// `joined` has the label of each joined row, as an index into `values`.
     pub(super) fn new(
         query: &'a QualityQuery,
         (column, names): (Option<usize>, OutputNames),
@@ -183,13 +183,13 @@ impl<'a> QueryReader<'a> {
         }
     }
 
-    /// Fails if the labels do not fit the outputs. The message names the setting that helps. `usual` is the
+    /// Fails if the labels do not fit the outputs. The message names the setting that helps. `reference` is the
     /// reading of the version that this one is compared with.
     pub(super) fn reading(
         &self,
         version: &str,
         predictions: &Predictions,
-        usual: Option<&ScoreInterpretation>,
+        reference: Option<&ScoreInterpretation>,
     ) -> Result<VersionReader, String> {
         let query = self.query;
         let name = &predictions.score_name;
@@ -237,7 +237,8 @@ impl<'a> QueryReader<'a> {
         ) {
             return Err(EQUAL_NUMBERS.to_owned());
         }
-        // An unknown score must not decide the positive class either.
+        // If a guessed score contradicts the predicted classes, the version is read as if it had no score. That way
+        // the score does not decide the positive class either.
         let is_picked = own.as_ref().is_some_and(|own| own.picked.is_some());
         if query.score.is_none()
             && width == 1
@@ -262,18 +263,18 @@ impl<'a> QueryReader<'a> {
             )?,
         };
         let is_inferred = own.is_none() && query.classes.is_empty();
-        let usual = usual.filter(|usual| usual.score_name == *name && usual.width == width);
-        // If the same classes were inferred in another order than for `usual`, the order of `usual` applies.
+        let reference = reference.filter(|reference| reference.score_name == *name && reference.width == width);
+        // If the same classes were inferred in another order than for `reference`, the order of `reference` applies.
         let overruling =
-            usual.and_then(|usual| Some((&usual.version, usual.model.as_ref()?))).filter(|(_, other)| {
+            reference.and_then(|reference| Some((&reference.version, reference.model.as_ref()?))).filter(|(_, other)| {
                 let has_same_classes =
                     other.known == model.known || width > 2 && model.known.iter().all(|it| other.has(it));
                 is_inferred && has_same_classes && other.columns != model.columns
             });
         // A column whose class is unknown for this version does not count as a difference.
         let differs = |other: &ModelClasses| {
-            let is_visible = model.columns.iter().any(Option::is_some);
-            !is_visible
+            let has_known_column = model.columns.iter().any(Option::is_some);
+            !has_known_column
                 || model.columns.iter().zip(&other.columns).any(|(own, other)| own.is_some() && own != other)
         };
         let overruling = overruling.filter(|(_, other)| differs(other));
@@ -320,7 +321,7 @@ impl<'a> QueryReader<'a> {
             model,
             labels,
             has_half_threshold: range.are_probabilities()
-                || usual.is_some_and(|usual| usual.are_probabilities),
+                || reference.is_some_and(|reference| reference.are_probabilities),
             range,
             column,
         };
@@ -439,6 +440,7 @@ impl<'a> QueryReader<'a> {
         let negative =
             if *is_multiclass { None } else { model_negative.cloned().or_else(|| other_label(&positive)) };
         let negative = negative.unwrap_or_else(|| format!("not {positive}"));
+        // Checks that the labels fit the two chosen classes.
         let classes = [negative, positive.clone()];
         let is_foreign = |label: &String| !classes.contains(label);
         let is_known = labels.contains(&positive) || model.has(&positive);
@@ -476,6 +478,7 @@ impl<'a> QueryReader<'a> {
             ));
         }
         let width = predictions.width;
+        // Decides how a row's score and predicted class are derived from the outputs.
         let has_scores = width > 0 && (width > 2 || !is_multiclass || version.is_picked);
         let score_column = if has_scores { column } else { None };
         let score = score_column.map(|column| match width {

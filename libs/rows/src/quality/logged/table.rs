@@ -41,6 +41,7 @@ pub(in crate::quality) fn read<'a>(
     let query = QualityQuery { task: Some(Task::Multiclass), classes, ..QualityQuery::default() };
     let reader =
         QueryReader::new(&query, (None, NO_NAMES), &values, &predicted, rows.iter().map(|row| row.label));
+    // A scored table has no version name, and no other version to be compared with.
     let reading = reader.reading("", &predictions, None).map_err(RowsError::Refused)?;
     rows.retain(|row| reader.is_usable(&reading, &predictions, row));
     Ok((reader.sample(&reading, &predictions, rows.iter()), reading.notes))

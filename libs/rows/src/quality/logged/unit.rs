@@ -34,7 +34,7 @@ impl Unit {
         match self {
             Self::Field(field) => field.clone(),
             Self::Bucket(_) => LogField::column("decision"),
-            // A field that the log does not have costs nothing to read.
+            // These need no field. The empty name matches no column, so nothing is read.
             Self::JoinKey | Self::FewKeys(_) => LogField::column(""),
         }
     }
@@ -110,9 +110,10 @@ pub(super) fn choose(
         keys => (by_key, keys),
     };
     Ok(match values {
-        // Each ranker has its own users, so a few of them prove nothing.
+        // Compared rankers serve different users, so with only a few users the intervals must stay wide.
         _ if is_ranker && is_comparison => unit,
         _ if values < UNITS_MIN => Unit::FewKeys(values),
+        // The key of the labels is preferred if it groups the rows at least as coarsely.
         _ if query.labels.is_some() && !is_ranker && seen.join_keys.len() <= values => Unit::JoinKey,
         _ => unit,
     })

@@ -31,7 +31,7 @@ pub struct TypeChoice {
     unverified: OutputTypes,
     /// The types of the input, for the columns that the output's files will have.
     own: Columns,
-    /// The columns whose types differ among the earlier folders.
+    /// The columns whose types differ among the job's output folders for other dates.
     disputed: Vec<String>,
     /// The kept columns that lost digits when they were read from a database.
     rounded: Vec<String>,
@@ -67,7 +67,7 @@ impl TypeChoice {
         let in_table: HashSet<String> = existing.types.keys().map(|name| name.to_lowercase()).collect();
         for column in source.describe(kept.names) {
             let name = column.name;
-            // The sink compares these with the address, and writes the address's value.
+            // A partition column in the output address needs no conversion: the sink writes the address's value.
             let is_in_address = target.partition().columns().any(|it| it == name);
             if is_in_address && kind != Kind::NewDelta {
                 continue;
@@ -81,7 +81,8 @@ impl TypeChoice {
             }
             let is_partition = column.is_partition || existing.partitions.contains(name);
             let known = existing.types.get(name);
-            // The table's rule applies only to the rows that the condition selects, so their cells are parsed after it.
+            // Only the rows that the source's SQL selects must fit the table's type, so text cells are parsed
+            // as that type after the SQL has run.
             let is_parsed_late =
                 is_typed_table && source.has_sql && column.has_cells && column.data_type.is_integer();
             let late_type = known.filter(|to| is_parsed_late && to.is_integer());
@@ -100,7 +101,7 @@ impl TypeChoice {
             let stays_text = is_folder
                 && column.has_cells
                 && kept.text.iter().any(|it| it.to_lowercase() == name.to_lowercase());
-            if let Some(to) = known.filter(|to| !stays_text && follows(&existing, &column, to)) {
+            if let Some(to) = known.filter(|to| !stays_text && takes_destination_type(&existing, &column, to)) {
                 let is_certain = always_converts(column.data_type, to) || column.has_cells && to.is_string();
                 let chosen = if is_folder && !is_certain { &mut unverified } else { &mut types };
                 let declared = if is_partition { None } else { declared };
@@ -187,7 +188,7 @@ fn exact_conversion(existing: &ExistingColumns, column: &SourceColumn<'_>) -> Op
 }
 
 /// Whether the column is converted to `to`, its type in the destination.
-fn follows(existing: &ExistingColumns, column: &SourceColumn<'_>, to: &DataType) -> bool {
+fn takes_destination_type(existing: &ExistingColumns, column: &SourceColumn<'_>, to: &DataType) -> bool {
     match existing.kind {
         // A table keeps its partition columns even if all rows are replaced.
         Kind::NewDelta => {
@@ -201,7 +202,7 @@ fn follows(existing: &ExistingColumns, column: &SourceColumn<'_>, to: &DataType)
 /// The type that the column gets unless the destination has one; `None` for that of the files.
 fn declared_type(existing: &ExistingColumns, column: &SourceColumn<'_>) -> Option<DataType> {
     let Some(declared) = column.declared else {
-        // A column without a type could never take a later day's values.
+        // Later runs may have to follow this type. The null type could not hold their values, so text is used.
         return (existing.is_followed && column.data_type.is_null()).then_some(DataType::Utf8);
     };
     let known = existing.types.get(column.name);
@@ -209,7 +210,7 @@ fn declared_type(existing: &ExistingColumns, column: &SourceColumn<'_>) -> Optio
     let applies = match existing.kind {
         Kind::NewDelta if column.is_partition => is_accepted,
         _ if column.is_partition || !always_converts(column.data_type, declared) => false,
-        // The server would move an instant into its own zone for a column without one.
+        // If the column has no time zone, the database would shift a timestamp with a zone into the server's zone.
         Kind::Database { .. } => is_accepted || known.is_some_and(DataType::is_string),
         _ => true,
     };

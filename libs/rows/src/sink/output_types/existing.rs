@@ -30,7 +30,7 @@ pub(super) struct ExistingColumns {
     pub exact_types: BTreeMap<String, ExactType>,
     /// The partition columns of a Delta table, or those in the path of a folder.
     pub partitions: Vec<String>,
-    /// The columns that are not added if the rows do not have them.
+    /// The columns that must not be filled with nulls if the rows do not have them.
     pub required: Vec<String>,
     /// The columns whose types differ among the earlier folders.
     pub disputed: Vec<String>,
@@ -103,7 +103,8 @@ impl ExistingColumns {
         for (column, data_type) in newest_types(earlier, name).await?.into_iter().flatten() {
             votes.entry(column).or_default().push(data_type);
         }
-        // A day whose input had the name of an output must not rename that output on all later days.
+        // An output gets `OUTPUT_PREFIX` on a day when an input column has its name. If only some days have the
+        // prefixed column, later days must not inherit it.
         for (column, types) in &votes {
             let unprefixed = column.strip_prefix(OUTPUT_PREFIX).and_then(|name| votes.get(name));
             if unprefixed.is_some_and(|it| it.len() > types.len()) && !self.types.contains_key(column) {
@@ -112,7 +113,7 @@ impl ExistingColumns {
         }
         for (column, types) in votes {
             let count = |one: &DataType| types.iter().filter(|other| is_same(one, other)).count();
-            // The last maximum wins, which is the newest.
+            // `max_by_key` returns the last of equal maxima, so with `rev` the newest folder wins a tie.
             let Some(commonest) = types.iter().rev().max_by_key(|it| count(it)) else { continue };
             if count(self.types.entry(column.clone()).or_insert_with(|| commonest.clone())) < types.len() {
                 self.disputed.push(column);

@@ -13,7 +13,7 @@ use crate::RowsError;
 use crate::convert::{LossyConversion, convert_all};
 use crate::mapping::from_tensors::OUTPUT_PREFIX;
 
-/// The numbers are indexes of columns in the scored rows.
+/// Where a written column gets its values. The numbers are indexes of columns in the scored rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
     Copied(usize),
@@ -50,7 +50,8 @@ impl OutputLayout {
             types.differences(columns.iter().skip(kept).map(|(it, _)| (it.name(), it.data_type())), true);
         warnings.extend(displaced.map(|name| Reason::from(messages::displaced(name))));
         if !types.optional.is_empty() {
-            // Readers that ignore case would take the null column for the one with the values.
+            // Adds the missing columns as nulls, unless a name differs only in case from one that is present.
+            // Readers that ignore case would confuse the two.
             let mut present: HashSet<String> =
                 columns.iter().map(|(field, _)| field.name().to_lowercase()).collect();
             let missing = types
@@ -132,9 +133,9 @@ fn displaced_output<'a>(types: &OutputTypes, rows: &'a Schema, kept: usize) -> O
 
 fn output(types: &OutputTypes, rows: &Schema, index: usize) -> (FieldRef, Origin) {
     let mut field = Arc::clone(&rows.fields()[index]);
-    // An output keeps its column on a day that does not have the input column with its name.
+    // If an earlier run prefixed this output because an input column had its name, the output keeps the prefix.
     let prefixed = format!("{OUTPUT_PREFIX}{}", field.name());
-    // Outputs follow the kept columns, so an earlier column with the prefix was an input.
+    // Outputs come after the kept columns, so a prefixed column before the unprefixed one was an input.
     let is_output = types.existing.get_index_of(&prefixed) > types.existing.get_index_of(field.name());
     if is_output && types.optional.contains(&prefixed) && rows.fields().find(&prefixed).is_none() {
         field = Arc::new(Arc::unwrap_or_clone(field).with_name(prefixed));
@@ -150,7 +151,7 @@ fn output(types: &OutputTypes, rows: &Schema, index: usize) -> (FieldRef, Origin
         (Kind::Folder { .. }, DataType::Float32, DataType::Float64) => {
             (with_element(&field, &DataType::Float64), Origin::Converted(index))
         }
-        // A folder refuses no row, and outputs cannot be checked beforehand.
+        // Other conversions could fail for some values, and a folder must accept every row.
         (Kind::Folder { .. }, ..) => (field, Origin::Copied(index)),
         _ => (Arc::new(Field::new(field.name(), to.clone(), true)), Origin::Converted(index)),
     }

@@ -53,7 +53,8 @@ impl Kind {
             _ if is_same(values, column) => false,
             Self::Untyped | Self::NewDelta | Self::Database { has_types: false } => false,
             Self::Delta => values.is_null() || !delta::accepts(values, column),
-            // The server converts the rest. pandas saves an empty column of any kind as floats.
+            // The database does all conversions but these. Numbers may be meant for a boolean or time column,
+            // because pandas saves an empty column of any type as floats.
             Self::Database { has_types: true } => {
                 let is_text = matches!(plain(values), Utf8 | Null);
                 match column {
@@ -152,8 +153,8 @@ impl OutputTypes {
         Ok((RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?, invalid))
     }
 
-    /// A sample of a text file may suggest the table's type although later cells do not fit it. They follow the same rule as
-    /// converted ones. `None` if they are simply bad rows.
+    /// Handles cells that do not fit the type that was `guessed` from a sample of a text file. If the table has that
+    /// type too, they are converted as in [`Self::convert_kept`]. Otherwise this returns `None`: they are bad rows.
     pub(crate) fn reparse(
         &self,
         name: &String,

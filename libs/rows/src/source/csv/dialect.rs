@@ -26,7 +26,7 @@ pub(in crate::source) struct CsvDialect {
     /// Number of records before the first row: the column names and the lines above them.
     pub records_before_rows: usize,
     pub columns: Vec<CsvColumn>,
-    /// The decimal marks that the columns prove.
+    /// The decimal marks that the values of some column show beyond doubt.
     pub marks: BTreeSet<DecimalMark>,
     /// Reports which lines are not rows, and which assumptions were made.
     pub notes: Vec<String>,
@@ -115,7 +115,8 @@ fn values_at<'a>(rows: &[&'a Record], index: usize) -> Vec<&'a str> {
         .collect()
 }
 
-/// Names a number whose reading rests on other columns or on the delimiter. A point in plain CSV needs no note.
+/// A note on an ambiguous number such as `1,234`, whose decimal mark was guessed from other columns or from the
+/// delimiter. A decimal point in a comma-separated file needs no note.
 fn assumption(column: &CsvColumn, delimiter: Option<u8>) -> Option<String> {
     let value = column.ambiguous.as_ref()?;
     let mark = column.format.mark()?;
@@ -157,7 +158,7 @@ fn column(
     ambiguous: Option<String>,
     may_be_list: bool,
 ) -> CsvColumn {
-    // The type does not depend on the reading of an ambiguous number.
+    // An ambiguous number is numeric with either decimal mark, so the point is assumed to find the type.
     let reading =
         if format.mark().is_none() { NumberFormat::Assumed(Some(DecimalMark::Point)) } else { format };
     let plain: Vec<_> = values.iter().map(|value| reading.for_parsing(value)).collect();

@@ -1,16 +1,17 @@
-//! The expression of a custom metric, and its value for one row, with SQL's rules for NULL. Pure.
+//! The expression of a custom metric, and its value for one row, with SQL's rules for NULL. Does no I/O.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
 
 use starling_statistics::quality::class_names::as_flag;
 
-/// True and false are 1 and 0.
+/// A value in an expression. True and false are the numbers 1 and 0.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Cell {
     Null,
     Number(f64),
-    /// One of two classes such as `No` and `Yes`. It is this number, and equals each spelling of the class.
+    /// One of two classes such as `No` and `Yes`. It acts as this number, but can also be compared with text
+    /// that names a class.
     Flag(f64),
     /// A logged integer that a float may have rounded, such as an id. Only `IS NULL` can use it.
     LongInteger,
@@ -33,7 +34,7 @@ pub(super) enum Node {
     Unary(fn(f64) -> f64, Box<Node>),
     Binary(fn(f64, f64) -> f64, Box<[Node; 2]>),
     Compare(fn(Ordering) -> bool, Box<[Node; 2]>),
-    /// `OR` if one true operand decides, and `AND` if one false operand does.
+    /// `OR` or `AND`. The `bool` is the operand value that decides the result: true for `OR`, and false for `AND`.
     Logic(bool, Vec<Node>),
     IsNull(Box<Node>),
     /// Conditions with their results, and the default.
@@ -94,7 +95,8 @@ impl Node {
         Ok(self.number(row)?.map(|number| number != 0.0))
     }
 
-    /// Whether `cell` is this literal as a `float32`, such as an input that was sent as 0.3. Integers stay exact.
+    /// Whether this node is a literal that equals `cell` once rounded to `float32`. This makes `x = 0.3` true for a
+    /// `float32` input that was sent as 0.3. It does not apply to integers, which are compared exactly.
     fn rounds_to(&self, cell: &Cell) -> bool {
         let (Self::Literal(Cell::Number(literal)), Cell::Number(number)) = (self, cell) else { return false };
         *number == f64::from(*literal as f32) && number.fract() != 0.0

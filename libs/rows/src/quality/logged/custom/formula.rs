@@ -1,4 +1,5 @@
-//! Parses the SQL of a custom metric. Only the listed forms are translated, so it can read nothing but its row. Pure.
+//! Parses the SQL of a custom metric. Only a fixed set of expressions is accepted, so a formula can read nothing
+//! but its own row.
 
 use std::cmp::Ordering;
 
@@ -48,7 +49,7 @@ pub struct Formula {
 
 impl Formula {
     pub fn parse(sql: &str) -> Result<Self, FormulaError> {
-        // The parser nests a chain of operators without a limit, and printing that takes stack.
+        // A long chain of operators parses into a deep tree, and printing that tree could overflow the stack.
         if sql.chars().count() > CHARACTERS_MAX
             || sql.matches(|sign: char| "+-*/%|&^<>=".contains(sign)).count() > NODES_MAX
         {
@@ -78,7 +79,8 @@ impl Formula {
         })
     }
 
-    /// Spells one of a version's `classes` as the SQL does. Otherwise a version with `Fraud` would never have `label = 'fraud'`.
+    /// Spells one of a version's `classes` as the SQL does. Otherwise `label = 'fraud'` would never be true for a
+    /// version whose class is `Fraud`.
     pub(super) fn spell<'a>(&'a self, class: &'a str, classes: &[String]) -> &'a str {
         let is_exact = self.strings.iter().any(|text| text == class);
         let similar = self.strings.iter().find(|text| are_same(text, class) && !classes.contains(text));
@@ -99,7 +101,7 @@ fn without_parentheses(expr: &Expr) -> &Expr {
     if let Expr::Nested(inner) = expr { without_parentheses(inner) } else { expr }
 }
 
-/// The name in lower case and the arguments, if the call has nothing else.
+/// The lower-case name and the arguments of a function call; `None` if it has a modifier such as `DISTINCT`.
 fn plain_call(expr: &Expr) -> Option<(String, Vec<&Expr>)> {
     let Expr::Function(function) = expr else { return None };
     let FunctionArguments::List(list) = &function.args else { return None };
@@ -107,6 +109,7 @@ fn plain_call(expr: &Expr) -> Option<(String, Vec<&Expr>)> {
         FunctionArg::Unnamed(FunctionArgExpr::Expr(argument)) => Some(argument),
         _ => None,
     }));
+    // Any modifier makes the call print differently from its name and arguments alone.
     let plain = format!(
         "{}({})",
         function.name,
@@ -184,6 +187,7 @@ impl Translator {
             Expr::IsNull(operand) => Node::IsNull(Box::new(self.node(operand)?)),
             Expr::IsNotNull(operand) => not(Node::IsNull(Box::new(self.node(operand)?))),
             Expr::InList { expr, list, negated } => {
+                // `x IN (a, b)` becomes `x = a OR x = b`.
                 let any = Node::Logic(
                     true,
                     list.iter().map(|item| self.equal(expr, item)).collect::<Result<_, _>>()?,

@@ -25,7 +25,7 @@ use crate::inference_log::scan::LogField;
 /// From this size on, different integers can be the same 64-bit float.
 const LONG_INTEGER_MIN: f64 = (1_u64 << 53) as f64;
 
-/// The reason why one metric is unknown. It reaches viewers and the Raft log, so it has no logged value.
+/// The reason why one metric is unknown. Viewers and the Raft log get it, so it must not quote request data.
 #[derive(Debug, Clone, thiserror::Error)]
 enum Unknown {
     #[error(transparent)]
@@ -49,7 +49,7 @@ enum Unknown {
 }
 
 pub(super) struct CustomMetrics {
-    /// Each formula has the index of its first field.
+    /// Each metric's formula, and the index in `fields` at which the formula's fields begin.
     formulas: BTreeMap<Metric, Result<(Formula, usize), Unknown>>,
     pub names: BTreeMap<Metric, String>,
     /// The fields that the join keeps for each labelled row.
@@ -138,7 +138,8 @@ fn terms_of_classes<'a>(
         _ => &[],
     };
     let classes = class_cells(formula, &sample.classes);
-    // Without scores, a rare one of many classes may not have been seen yet.
+    // Checks that the classes in the formula exist. A multiclass model without scores is exempt, because a rare
+    // class may not have been seen yet.
     if classes.len() == 2 || sample.scores.is_ok() {
         for name in &formula.classes {
             let text = Cell::Text(name.as_str().into());
@@ -192,8 +193,9 @@ fn terms_of<'a>(
 }
 
 impl CustomTerms {
-    /// Evaluates a baseline, and a candidate that has the worst prediction in its `failed` rows. A formula may reward that
-    /// prediction, so these rows count no better than the baseline's, or than the same error in the other direction.
+    /// Evaluates a baseline, and a candidate that has the worst prediction in its `failed` rows. A formula may
+    /// reward that prediction. Each failed row therefore takes the worst of its own term, the baseline's term, and
+    /// (for regression) the term of an equal error in the other direction.
     pub(super) fn from_pair(
         samples: &[LabelledSample; 2],
         failed: &[bool],
