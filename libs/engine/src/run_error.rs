@@ -1,5 +1,5 @@
 //! Decides whether the request caused the error of a run, and removes source locations from the runtime's
-//! reason. Pure.
+//! error message. Does no I/O.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use starling_reason::Reason;
 use crate::error::DeclinedStatus;
 
 /// The error of a model run. `Display` includes the model's own message (the quotation), which may contain input
-/// data. It is meant for the runs with synthetic rows and samples while a model is loaded.
+/// data. So use `Display` only for the runs on synthetic rows and samples that are made while a model loads.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RunError {
     /// The model cannot take the contents of the request.
@@ -44,18 +44,19 @@ impl From<ort::Error> for RunError {
     }
 }
 
-/// The runtime's message about a failed operator has this text before the name of the operator, and the next
-/// one after it.
+/// The runtime's message about a failed operator has this text, then the operator's name, then [`REASON_PREFIX`]
+/// and the reason.
 const OPERATOR_FAILED: &str = "Non-zero status code returned while running ";
 const REASON_PREFIX: &str = "Status Message: ";
-/// Precedes the reason in the name of a node that fails on purpose. The Python client adds such nodes to a graph, to
+/// Precedes the reason in the name of a guard: a graph node that fails on purpose. The Python client adds guards to
 /// refuse values that the model's library does not accept.
 const GUARD_NAME: &str = "Name:'starling: ";
 /// Causes that are outside the request. If an operator fails for any other reason, its inputs caused the
 /// failure, because everything else in a model is the same in every run.
 const NON_REQUEST_CAUSES: [&str; 7] =
     ["terminate flag", "bad_alloc", "CUDA", "CUBLAS", "CUDNN", "cuDNN", "TensorRT EP"];
-/// The runtime's out-of-memory messages, each with the remedy. The first means the limit of a version's arena.
+/// The runtime's out-of-memory messages, each with the remedy. The first appears when a version reaches its
+/// own GPU memory limit.
 const MEMORY_ERRORS: [(&str, &str); 4] = [
     (
         "Available memory of",
@@ -104,7 +105,7 @@ impl RunError {
     }
 
     fn from_runtime(code: ErrorCode, text: &str) -> Self {
-        let error = Self::by_operator(code, text);
+        let error = Self::classify(code, text);
         match MEMORY_ERRORS.iter().find(|(words, _)| text.contains(words)) {
             Some((_, remedy)) => {
                 Self::Failed(Reason::quoting(OUT_OF_MEMORY, error).map(|text| format!("{text}; {remedy}")))
@@ -113,7 +114,7 @@ impl RunError {
         }
     }
 
-    fn by_operator(code: ErrorCode, text: &str) -> Self {
+    fn classify(code: ErrorCode, text: &str) -> Self {
         // If operators are nested, the innermost one has failed.
         let operator = text.rsplit_once(OPERATOR_FAILED).map(|(_, operator)| operator);
         let reason = |text| Reason::quoting("ONNX Runtime has reported an error", readable(text));

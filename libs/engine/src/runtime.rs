@@ -62,7 +62,7 @@ pub struct EngineContext {
     pub(super) gives_advice: bool,
     /// The GPU options of the model whose session is being opened.
     pub(super) gpu_options: Option<Arc<GpuOptions>>,
-    /// Set for a version that answers requests.
+    /// The numbers of rows that runs will have. Set only for a version that serves requests.
     pub run_rows: Option<RunRows>,
     /// The TensorRT options of the session that is being opened.
     pub(super) engine_plan: Option<Arc<EnginePlan>>,
@@ -70,9 +70,9 @@ pub struct EngineContext {
     pub(super) remote_services: Arc<OnceLock<Arc<dyn RemoteServices>>>,
     /// The name of the model that a node opens. It decides which remote services the model may call.
     pub(super) model: Option<String>,
-    /// Set while the pickles of a chain are opened.
+    /// Set while the pickled Python steps of a chain are opened.
     pub(super) in_chain: Option<Arc<PicklesInChain>>,
-    /// Set while another part of a chain is opened.
+    /// The options of a chain's step. Set while a step that is not pickled is opened.
     pub(super) text_options: Option<Arc<StepOptions>>,
 }
 
@@ -216,7 +216,8 @@ impl EngineContext {
         Self { in_chain: Some(Arc::new(pickles)), ..self }
     }
 
-    /// For a part of a chain other than the pickles. An ONNX file's external data is in the version's folder.
+    /// Returns a context for a step of a chain that is not pickled. An ONNX file may have external data here, because
+    /// that data is in the version's own folder.
     pub(super) fn for_step(self, text_options: Arc<StepOptions>) -> Self {
         let runtime_options =
             Arc::new(EngineOptions { has_external_data: true, ..(*self.runtime_options).clone() });
@@ -272,7 +273,8 @@ impl EngineContext {
         if !self.kind_of(path).is_ok_and(ModelKind::needs_python) {
             return Ok(());
         }
-        // Before an export, the process stops in the model's environment until it is told to load.
+        // A process that is asked for an export sets up its packages, and then waits before it loads the model.
+        // Dropping it at that point ends it without running the model's code.
         StartingProcess::begin(
             self,
             path,
@@ -297,7 +299,8 @@ impl EngineContext {
         }
     }
 
-    /// Whether a version that may use any device belongs on the CPU, because CUDA has no kernels for trees. Blocking.
+    /// Whether the model should run on the CPU although a GPU is available. That is so for an ONNX tree ensemble
+    /// without GPU options, because CUDA has no kernels for trees. Blocking.
     pub fn prefers_cpu(&self, path: &Path) -> bool {
         self.devices().contains(&Device::Cpu)
             && self.devices().iter().any(|device| device.is_gpu())

@@ -19,8 +19,8 @@ pub struct Score {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose<'a> {
-    /// The scores of all classes are acceptable. Among several picked elements, that of the `positive` class
-    /// counts.
+    /// The scores of all classes are acceptable. If there are several picked elements, the one for the `positive`
+    /// class is chosen.
     Classification {
         positive: Option<&'a str>,
     },
@@ -37,7 +37,7 @@ pub enum ScoreError {
     Element(#[from] ElementError),
     #[error("'{wanted}' must be one number for each row, and the output has the shape {shape:?}")]
     NotSingle { wanted: String, shape: Vec<i64> },
-    /// The user must choose between these, as they are written in a setting.
+    /// The user must choose one of these candidates. Each is written as the setting would name it.
     #[error("no single output is clearly the score")]
     Unclear(Vec<String>),
 }
@@ -108,7 +108,7 @@ fn default_for_metrics(
     classes: &[OutputClasses],
     purpose: Purpose<'_>,
 ) -> Result<Score, ScoreError> {
-    let is_number = |spec: &TensorSpec| {
+    let is_candidate = |spec: &TensorSpec| {
         purpose == Purpose::Regression || spec.data_type.is_float() && !is_label(&spec.name)
     };
     let positive = if let Purpose::Classification { positive } = purpose { positive } else { None };
@@ -128,18 +128,18 @@ fn default_for_metrics(
             score_rank(&spec.name, has_columns),
         )
     };
-    let best = outputs.iter().filter(|spec| is_number(spec)).map(rank).min();
-    only_matching(outputs, classes, |spec| is_number(spec) && Some(rank(spec)) == best)
+    let best = outputs.iter().filter(|spec| is_candidate(spec)).map(rank).min();
+    only_matching(outputs, classes, |spec| is_candidate(spec) && Some(rank(spec)) == best)
 }
 
-/// A single float comes first, and then the class 1 of the classes 0 and 1. Named classes are not guessed, because
-/// the second of two could be `skip`.
+/// Prefers an output with one float per row. Otherwise, if the classes are 0 and 1, takes the column of class 1. With
+/// other class names the user must choose, because the second class may be the negative one, as in `click`, `skip`.
 fn default_for_ranking(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Result<Score, ScoreError> {
-    let is_by_class = |spec: &TensorSpec| {
+    let has_column_per_class = |spec: &TensorSpec| {
         let is_named = is_probability(&spec.name) || !for_columns(classes, &spec.name).is_empty();
         spec.data_type.is_float() && matches!(spec.shape[..], [_, width] if width != 1) && is_named
     };
-    let is_classifier = outputs.iter().any(is_by_class) || classes.iter().any(|it| it.pick.is_some());
+    let is_classifier = outputs.iter().any(has_column_per_class) || classes.iter().any(|it| it.pick.is_some());
     let is_single = |spec: &TensorSpec| spec.data_type.is_float() && has_one_value(spec);
     let singles =
         only_matching(outputs, classes, |spec| is_single(spec) && !(is_classifier && is_label(&spec.name)));
@@ -147,12 +147,14 @@ fn default_for_ranking(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Res
     if singles != Err(ScoreError::Unclear(Vec::new())) {
         return singles;
     }
-    let matrices = outputs.iter().enumerate().filter(|(_, spec)| is_by_class(spec));
-    let Some((output, spec)) = matrices.min_by_key(|(_, spec)| score_rank(&spec.name, true)) else {
+    let matrices = outputs.iter().enumerate().filter(|(_, spec)| has_column_per_class(spec));
+    let has_columns = true;
+    let Some((output, spec)) = matrices.min_by_key(|(_, spec)| score_rank(&spec.name, has_columns)) else {
         return singles;
     };
     let named = for_columns(classes, &spec.name);
     let column = match named {
+        // Without class names, two columns and a numeric label suggest the classes 0 and 1.
         [] => (spec.shape[1] == 2 && outputs.iter().any(is_single)).then_some(1),
         [_, _] => position_of(named, "0").and_then(|_| position_of(named, "1")),
         _ => None,
@@ -163,7 +165,7 @@ fn default_for_ranking(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Res
         .ok_or_else(|| ScoreError::Unclear(candidates()))
 }
 
-/// The score of earlier releases for a ranking: the only float with one value, even if it is a label.
+/// Chooses a ranking's score as earlier releases did: the only float with one value, even if it is a label.
 pub fn only_single_float(outputs: &[TensorSpec]) -> Result<Score, ScoreError> {
     only_matching(outputs, &[], |spec| spec.data_type.is_float() && has_one_value(spec))
 }

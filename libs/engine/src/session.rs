@@ -99,16 +99,16 @@ impl ModelSession {
                 .to_owned()
                 .into());
         }
-        let too_early = |what: &str| {
+        let needs_upgrade = |what: &str| {
             Err(format!("some nodes run a release without {what}; upgrade all nodes first").into())
         };
         if runtime.lowest_level < CLASSES_SINCE && !output_classes::declared(path)?.is_empty() {
-            return too_early("the option classes");
+            return needs_upgrade("the option classes");
         }
         if runtime.lowest_level < CONTRACTS_SINCE
             && map.iter().flat_map(|map| &map.0).any(|mapped| mapped.adds_axis)
         {
-            return too_early("a shape in the option outputs");
+            return needs_upgrade("a shape in the option outputs");
         }
         let is_remote = matches!(ModelKind::new(path), Ok(ModelKind::Remote));
         if !is_remote && runtime.registered().is_none() && !DeclaredInputs::new(path)?.is_empty() {
@@ -138,7 +138,7 @@ impl ModelSession {
         let map =
             map.resolve(|name| session.declared().outputs.iter().any(|spec| spec.name == name), &own)?;
         if runtime.lowest_level < CLASSES_SINCE && map.names_classes() {
-            return too_early("outputs that are picked by their class");
+            return needs_upgrade("outputs that are picked by their class");
         }
         let (indexes, outputs) = map.specs(&session.declared().outputs)?;
         let kinds = indexes.iter().map(|index| session.output_kinds()[*index]).collect();
@@ -224,10 +224,11 @@ impl ModelSession {
         };
         let with_trees =
             |session: TreeSession| new_session(Engine::Trees(session.clone()), Some(session.engine_name()));
-        let instead =
+        let explain_fallback =
             |engine: &str, reason: TreeError| format!("{engine} and not the native engine, because {reason}");
-        // The probe of `GpuContext` has no limit on its memory.
-        let unlimited = runtime;
+        // `GpuContext` probes the GPU without the version's memory limit. A chain creates such contexts for its steps,
+        // so it needs the runtime as it is before the GPU options are applied.
+        let unlimited_runtime = runtime;
         let runtime = &runtime.with_gpu_options(gpu_options.clone());
         if let (Device::TensorRt(number), Some(rows), Some(signature), ModelKind::Onnx | ModelKind::Text) =
             (options.device, runtime.run_rows, runtime.registered(), kind)
@@ -240,7 +241,7 @@ impl ModelSession {
         }
         match kind {
             ModelKind::Chain { .. } => {
-                let chain = ChainSession::open(unlimited, path, options, gpu_options)?;
+                let chain = ChainSession::open(unlimited_runtime, path, options, gpu_options)?;
                 let note = chain.engine_note();
                 Ok(new_session(Engine::Chain(Box::new(chain)), Some(note)))
             }
@@ -263,7 +264,7 @@ impl ModelSession {
                     Ok(Some(trees)) => with_trees(trees),
                     other => new_session(
                         Engine::Onnx(session),
-                        other.err().map(|reason| instead("ONNX Runtime", reason)),
+                        other.err().map(|reason| explain_fallback("ONNX Runtime", reason)),
                     ),
                 })
             }
@@ -278,7 +279,7 @@ impl ModelSession {
                         return Ok(with_trees(TreeSession::new(model, options.threads)));
                     }
                     Err(TreeError::Invalid(reason)) => return Err(reason.into()),
-                    other => other.err().map(|reason| instead("Python", reason)),
+                    other => other.err().map(|reason| explain_fallback("Python", reason)),
                 };
                 let with_note = |text: String| match &fallback_note {
                     Some(note) => format!("{text} (it needs {note})"),
@@ -288,7 +289,7 @@ impl ModelSession {
                 Ok(match opened.map_err(|reason| LoadError::Code(reason.map(with_note)))? {
                     OpenedEngine::Native(session) => with_trees(session),
                     OpenedEngine::Python(session, reason) => {
-                        let note = reason.map(|reason| instead("Python", TreeError::Unsupported(reason)));
+                        let note = reason.map(|reason| explain_fallback("Python", TreeError::Unsupported(reason)));
                         let trained = session.description.trained_note();
                         let note = note.or_else(|| (!trained.is_empty()).then(|| "Python".to_owned()));
                         new_session(Engine::Python(session), note.map(|note| note + &trained))
@@ -303,7 +304,7 @@ impl ModelSession {
         if let Engine::Chain(chain) = &self.engine { &chain.first().session.engine } else { &self.engine }
     }
 
-    /// The pickles of a chain, or else this session.
+    /// The session that runs the pickled Python steps of a chain, or else this session.
     pub(crate) fn python_part(&self) -> &Self {
         if let Engine::Chain(chain) = &self.engine { chain.pickles().unwrap_or(self) } else { self }
     }
@@ -327,7 +328,8 @@ impl ModelSession {
         matches!(self.first_engine(), Engine::Text(_))
     }
 
-    /// Whether a table has an output with several values as a list, also if it has a column for each class.
+    /// Whether a table of predictions keeps an output with several values as a list column, even if the table also
+    /// has a column for each class.
     pub fn keeps_lists(&self) -> bool {
         match &self.engine {
             Engine::Chain(chain) => chain.last().session.keeps_lists(),
@@ -396,8 +398,8 @@ impl ModelSession {
         })
     }
 
-    /// The classes and the width of each matrix and each picked element. An open width is known after a run. Fails if the
-    /// option `classes` does not fit the model at `path`. Blocking.
+    /// The classes and the width of each output that is a matrix, or one column picked from a matrix. A dynamic width
+    /// is known only after a run. Fails if the option `classes` does not fit the model at `path`. Blocking.
     pub fn classes(&self, path: &Path) -> Result<Vec<OutputClasses>, LoadError> {
         let mut own = self.own_classes(path);
         if self.remote().is_none() {
@@ -496,7 +498,7 @@ impl ModelSession {
         matches!(self.engine, Engine::Text(_) | Engine::Remote(_))
     }
 
-    /// Whether the first axis of all inputs is the rows, and their number is open.
+    /// Whether the first axis of all inputs is a batch axis of dynamic length.
     pub(crate) fn takes_any_number_of_rows(&self) -> bool {
         if let Engine::Onnx(session) = &self.engine { session.takes_any_number_of_rows() } else { true }
     }
@@ -637,7 +639,7 @@ impl ModelSession {
             Engine::Remote(session) => session.fill(requests),
             Engine::Trees(session) => session.fill(requests),
         }
-        // The indexes of further scores follow those of the mapped outputs.
+        // Requests number the further scores after the mapped outputs, which the engine does not know about.
         if let Some(mapped) = &self.mapped {
             self.want_scores(scores::wanted_by_any(&mapped.declared, requests));
         }
@@ -704,10 +706,10 @@ impl ModelSession {
         self.trees().map(|trees| trees.heap_bytes() as u64)
     }
 
-    /// Calls `act` with the reason if the session is lost before it is dropped.
-    pub fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
+    /// Calls `callback` with the reason if the session is lost before it is dropped.
+    pub fn when_lost(&self, callback: impl FnOnce(String) + Send + 'static) {
         if let Some(session) = self.process() {
-            session.when_lost(act);
+            session.when_lost(callback);
         }
     }
 
@@ -754,7 +756,7 @@ impl ModelSession {
             .map(|(output, index)| output.apply(&ran.columns[*index]));
         let columns =
             columns.collect::<Result<_, _>>().map_err(|problem| RunError::Failed(problem.into()))?;
-        // The option lists all outputs, so the fields that a sample did not produce are left out.
+        // The option `outputs` lists all outputs, so drop undeclared fields and keep only the further scores.
         let extras =
             ran.extras.into_iter().filter(|(name, _)| scores::SCORES.contains(&name.as_str())).collect();
         Ok(RunOutput { columns, extras, ..ran })

@@ -14,15 +14,15 @@ use crate::bundle::external_data::has_fp16_convolution;
 
 const CUDA_LIBRARY: &str = "libonnxruntime_providers_cuda.so";
 const TENSORRT_LIBRARY: &str = "libonnxruntime_providers_tensorrt.so";
-/// Setting of the runtime for graphs that come from memory.
+/// The ONNX Runtime setting that names the folder with the weights of a graph that is loaded from memory.
 const WEIGHTS_FOLDER_KEY: &str = "session.model_external_initializers_file_folder_path";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionOptions {
     /// Intra-op threads, including the caller's; at least 1.
     pub threads: usize,
-    /// Whether threads without work spin for a while before they sleep. Between requests, this takes the
-    /// cores from the servers.
+    /// Whether threads without work spin for a while before they sleep. Between requests, spinning takes
+    /// CPU time from the HTTP and gRPC servers.
     pub spinning: bool,
     pub device: Device,
     /// Memory limit for the data of a model's own process; `None` for no limit.
@@ -45,7 +45,8 @@ impl SessionOptions {
     pub(crate) fn open(&self, runtime: &EngineContext, file: &Path) -> Result<Session, String> {
         let mut builder = self.builder(runtime).map_err(|error| error.to_string())?;
         builder = with_custom_operators(builder, runtime)?;
-        // Without TF32, the runtime's convolution avoids the tensor cores for every type. TF32 is as precise as FP16.
+        // With TF32 off, ONNX Runtime does not use tensor cores even for FP16 convolutions. So turn it on for such
+        // models, which is harmless because TF32 is as precise as FP16.
         let tf32 = runtime.cuda_tf32() || self.device.is_gpu() && has_fp16_convolution(file);
         builder = with_device(builder, runtime, self.device, tf32)?;
         builder.commit_from_file(file).map_err(|error| match error.to_string() {
@@ -157,7 +158,8 @@ fn with_device(
     })
 }
 
-/// Both packages install into one folder, so the provider of one may be left next to the runtime of the other.
+/// Whether the folder holds the CPU-only package `onnxruntime`. It installs into the same folder as `onnxruntime-gpu`,
+/// so a GPU provider may be left next to a runtime that cannot use it.
 fn is_cpu_package(folder: &Path) -> bool {
     std::fs::read_to_string(folder.join("build_and_package_info.py"))
         .is_ok_and(|info| !info.contains("cuda_version"))

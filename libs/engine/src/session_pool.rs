@@ -1,7 +1,7 @@
 //! A pool of sessions for the threads that run a model outside a node.
 //!
-//! Where each session is a process that has loaded the model by itself, there is one at first. Others follow
-//! once all have been busy for as long as loading takes, so that small tables do not wait for them.
+//! If each session is a process that must load the model itself, the pool starts with one. It starts more only when
+//! all are busy and the job has run for as long as loading takes, so that a small job does not wait for them to load.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,8 +14,8 @@ use crate::EngineContext;
 
 /// Longest time that `stop` waits for terminated runs to end.
 const STOP_TIME_MAX: Duration = Duration::from_secs(5);
-/// Maximum number of processes that may crash in a row. To find a row that crashes them, each half of its run
-/// is tried.
+/// Maximum number of processes that may crash consecutively. One bad row causes several crashes, because its batch
+/// is bisected to find it.
 const CONSECUTIVE_CRASHES_MAX: u32 = 20;
 
 pub(super) struct SessionPool {
@@ -121,14 +121,14 @@ impl Sessions {
         self.idle.len() + self.busy + self.loading
     }
 
-    /// Whether another process may be started. The first one always may, and a second one if it `is_worth_it`.
-    fn allow_another(&self, is_worth_it: bool) -> bool {
-        self.count() == 0 || is_worth_it && self.count() < self.processes_max
+    /// Whether another process may be started. The first one always may, and further ones only if `may_grow`.
+    fn allow_another(&self, may_grow: bool) -> bool {
+        self.count() == 0 || may_grow && self.count() < self.processes_max
     }
 }
 
-/// Maximum number of processes for so many `runs` at the same time, if each takes this memory. Half of the
-/// machine's is left to others.
+/// Maximum number of processes for `runs` concurrent runs, if each process takes `process_bytes`. Half of the
+/// machine's memory is left to other programs.
 pub(super) fn processes_max(runs: usize, process_bytes: u64, machine_bytes: Option<u64>) -> usize {
     let in_memory = machine_bytes.unwrap_or_default() / 2 / process_bytes.max(1);
     runs.min(in_memory as usize).max(1)
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn a_lost_process_is_replaced_at_once_and_further_ones_follow_if_they_are_worth_it() {
-        for (busy, loading, is_worth_it, expected) in [
+        for (busy, loading, may_grow, expected) in [
             (0, 0, false, true),
             (1, 0, false, false),
             (1, 0, true, true),
@@ -169,7 +169,7 @@ mod tests {
                 consecutive_crashes: 0,
                 is_stopped: false,
             };
-            assert_eq!(sessions.allow_another(is_worth_it), expected, "{busy} {loading} {is_worth_it}");
+            assert_eq!(sessions.allow_another(may_grow), expected, "{busy} {loading} {may_grow}");
         }
     }
 }

@@ -43,7 +43,7 @@ pub struct Inspection {
     pub is_remote: bool,
     /// See [`crate::remote::contract`].
     pub contract: Option<String>,
-    /// Also has the width of each matrix that names no classes.
+    /// The classes of the outputs, and also the width of each matrix that names no classes.
     pub classes: Vec<OutputClasses>,
 }
 
@@ -106,23 +106,26 @@ pub(crate) fn read(
     };
     let declared = Signature { matrix, ..session.declared().clone() };
     let samples = golden::rows(path, &declared);
-    // Large numbers may crash custom operators, and the process with them. A sample has the model's own
-    // numbers.
+    // Run the trials. They use no large synthetic numbers if custom operators could crash the process on them, or if
+    // the model has a sample, whose rows replace the synthetic ones.
     let large_numbers_allowed = runtime.custom_op_libraries().is_empty() && session.sample().is_none();
     let mut finding = trial::run(&mut session, &samples, large_numbers_allowed);
     if finding.influence == RowInfluence::Unknown
         && session.declared().batchable
         && session.sample().is_none()
     {
+        // The trial was inconclusive. Repeat it with rows of the categories that the graph knows.
+        let large_numbers_allowed = false;
         let rows = graph_of(path).map(|graph| category_rows::rows(&graph, session.declared()));
         if let Some(rows) = rows.filter(|rows| !rows.is_empty()) {
-            finding = trial::run(&mut session, &rows, false);
+            finding = trial::run(&mut session, &rows, large_numbers_allowed);
         }
     }
     if let Some(chain) = session.chain_mut()
         && finding.influence != RowInfluence::Gross
     {
-        finding.influence = chain.row_influence(runtime.custom_op_libraries().is_empty());
+        let large_numbers_allowed = runtime.custom_op_libraries().is_empty();
+        finding.influence = chain.row_influence(large_numbers_allowed);
     }
     let needs_python = ModelKind::new(path).is_ok_and(ModelKind::needs_python);
     if session.loss().is_some() {
@@ -142,6 +145,7 @@ pub(crate) fn read(
         }));
     }
     if signature.batchable {
+        // Decide on batching. Rows that are declared independent are trusted, unless the trial clearly refutes that.
         let is_refuted = finding.influence == RowInfluence::Gross;
         let is_trusted = session.has_independent_rows() && !is_refuted;
         let influence = if is_trusted { RowInfluence::Absent } else { finding.influence };
@@ -182,7 +186,7 @@ pub(crate) fn read(
     ))
 }
 
-/// A version that is registered already may have a key `classes` from before that was an option.
+/// Ignores errors for a registered version, whose files may have had a key `classes` before that became an option.
 fn classes_of(
     runtime: &EngineContext,
     session: &ModelSession,
@@ -296,7 +300,7 @@ pub(crate) fn declared(session: &Session, kinds: &[OutputKind]) -> Result<Signat
     })
 }
 
-/// Whether the first axis of all inputs is the rows, and their number is open.
+/// Whether the first axis of all inputs is one batch axis of dynamic length.
 pub(crate) fn take_any_number_of_rows(inputs: &[Outlet]) -> bool {
     let is_open = |input: &Outlet| match input.dtype() {
         ValueType::Tensor { shape, .. } => shape.first().is_some_and(|length| *length < 0),

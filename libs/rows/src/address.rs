@@ -56,7 +56,7 @@ impl TableKind {
                 .any(|it| self.is_marker_file(&it.file_name().to_string_lossy()))
     }
 
-    /// A denied listing means that no table is there.
+    /// Whether the bucket has a table of this kind at `root`. A denied listing counts as no table.
     async fn is_in(self, bucket: &ObjectBucket, root: &[&str]) -> Result<bool, RowsError> {
         let Ok(folder) = StorePath::parse([root, &[self.folder()]].concat().join("/")) else {
             return Ok(false);
@@ -90,7 +90,7 @@ pub(crate) struct EnclosingTable {
 }
 
 impl EnclosingTable {
-    /// Follows links, and creates nothing.
+    /// Finds the nearest table of one of these kinds. Follows symbolic links, and creates no folders.
     pub(crate) async fn new(address: &str, kinds: &[TableKind]) -> Result<Option<Self>, RowsError> {
         Self::within_levels(address, kinds, usize::MAX).await
     }
@@ -195,7 +195,7 @@ pub(crate) fn typed(value: Option<&str>, data_type: &DataType) -> Option<ScalarV
 pub(crate) struct Partition(pub Vec<PartitionValue>);
 
 impl Partition {
-    /// Splits the trailing segments of these columns from an address.
+    /// Splits off the trailing `column=value` segments whose column `is_wanted`. Also returns the address before them.
     pub(crate) fn at_end_of(address: &str, is_wanted: impl Fn(&str) -> bool) -> (&str, Self) {
         let mut root = address.trim_end_matches('/');
         let mut values = Vec::new();
@@ -217,7 +217,7 @@ impl Partition {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 
-    /// Whether a file with these values in the log of a table belongs to the partition.
+    /// Whether a file belongs to the partition, given its partition `values` from the table's transaction log.
     pub(crate) fn holds(&self, table: &Schema, values: &HashMap<String, Option<String>>) -> bool {
         self.0.iter().all(|(name, wanted)| {
             let Some((field, value)) = table.field_with_name(name).ok().zip(values.get(name)) else {

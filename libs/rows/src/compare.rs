@@ -1,4 +1,4 @@
-//! Compares the predictions of two models to the same rows: how often they differ, by how much, and in which
+//! Compares the predictions of two models for the same rows: how often they differ, by how much, and in which
 //! rows most.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -56,7 +56,7 @@ impl ModelPair {
         Self::overlapping(one, other)
     }
 
-    /// For a replay, which reads each model's inputs from the log in its own spellings and types.
+    /// Gives each model its own inputs. A replay reads them from the inference log, with each model's names and types.
     pub fn separate(one: Model, other: Model) -> Self {
         let second_inputs = other.inputs().iter().filter_map(|input| {
             if input.name == PARAMETERS_INPUT {
@@ -78,7 +78,7 @@ impl ModelPair {
         needs(one) == needs(other)
     }
 
-    /// Each model gets the inputs that it takes. Fails if they share none, or one with different types.
+    /// Each model gets the inputs that it takes. Fails if they share no input, or disagree on an input's type.
     fn overlapping(one: Model, other: Model) -> Result<Self, RowsError> {
         let first_inputs = by_name(&one);
         let second_inputs = by_name(&other);
@@ -110,8 +110,8 @@ impl ModelPair {
                 absent_as: if ours.absent_as == theirs.absent_as {
                     ours.absent_as.clone()
                 } else {
-                    // The two models share their tensors. Most models treat a missing string like an omitted
-                    // one.
+                    // The models substitute different values for an omitted key, but get the same tensor. So a number
+                    // may not be omitted. A string stays missing, which most models treat like an omitted one.
                     (ours.element != Element::Bytes).then_some(Substitute::Nothing)
                 },
                 categories,
@@ -176,7 +176,7 @@ impl RowModel for ModelPair {
 
     fn run(&self, inputs: Vec<Tensor>) -> Result<Vec<Tensor>, RunFailure> {
         let named = |answers: Vec<Tensor>, prefix: &str| {
-            // Classes would create a column each, and only one of the versions may know them.
+            // Drop the class names. Each would become a column, and the columns would differ if one model lacks them.
             let named =
                 |answer: Tensor| Tensor { name: format!("{prefix}{}", answer.name), classes: None, ..answer };
             answers.into_iter().map(named).collect::<Vec<_>>()

@@ -1,4 +1,5 @@
 //! Errors of reading, scoring and writing rows.
+//! A `Reason` has a description that is free of the user's data, and may have a full message that quotes the data.
 
 use std::error::Error;
 use std::io;
@@ -15,7 +16,7 @@ const FILES: &str = "the files";
 /// Parts of the object store's messages when a bucket is overloaded or restarting.
 const BUSY: [&str; 4] = ["status code: 408", "status code: 429", "status code: 5", "returned error response"];
 
-/// Causes that a description names if a store's reply has these words, in any case.
+/// Pairs of a phrase in a store's reply, matched case-insensitively, and the description that it stands for.
 const CAUSES: [(&str, &str); 16] = [
     ("status code: 401", "access is denied (401)"),
     ("status code: 403", "access is denied (403)"),
@@ -40,7 +41,8 @@ const CAUSES: [(&str, &str); 16] = [
 /// `Display` may quote the user's data, and is meant for the terminal. Use [`RowsError::reason`] for everything else.
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
-    /// The request does not fit the rows, the model or the target. The text has no value of a row, and lists no columns of a table: without a header, their names are values.
+    /// The request does not fit the rows, the model or the target. The text must contain no row data. It must not list
+    /// a table's columns either, because in a file without a header the first row is mistaken for their names.
     #[error("{0}")]
     Refused(String),
     /// A flag such as `--keep` names a column that the rows do not have.
@@ -98,7 +100,7 @@ pub enum RowsError {
 }
 
 impl RowsError {
-    /// Lets the description name a column, unless it may be a value of a file without a header.
+    /// Lets the description name a column, unless that name may really be row data from a file without a header.
     pub fn naming_column(self, may_be_value: impl Fn(&String) -> bool) -> Self {
         match &self {
             Self::NoSuchColumn { column, .. } if !may_be_value(column) => Self::Refused(self.to_string()),
@@ -237,7 +239,7 @@ impl From<DataFusionError> for RowsError {
                 unknown_names::describe(&error),
             ),
             other if is_transient(&other) => Self::storage(FILES, other.strip_backtrace()),
-            // No row has been read yet.
+            // These errors occur before any row is read, so their messages cannot quote row data.
             other @ (DataFusionError::SQL(..)
             | DataFusionError::Plan(_)
             | DataFusionError::NotImplemented(_)) => Self::Refused(other.strip_backtrace()),

@@ -114,6 +114,7 @@ pub async fn text_rows(path: String) -> Result<Vec<Vec<String>>, RowsError> {
 }
 
 async fn open(path: String) -> Result<Source, RowsError> {
+    // Any number of bad rows is skipped, and none is saved.
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
     Source::open(&Selection { from: vec![path], ..Selection::default() }, quarantine).await
 }
@@ -137,8 +138,8 @@ async fn for_each_column(
 impl FeatureSet {
     fn add(&mut self, name: &str, column: &ArrayRef, kind: Option<&Kind>) -> Result<(), RowsError> {
         if let Some(kind) = kind.into_iter().chain([&Kind::Bytes]).find(|kind| kind.fits(column)) {
-            let nothing = || Feature::new(ColumnValues::Numbers(Vec::new()));
-            return self.by_name.entry(name.to_owned()).or_insert_with(nothing).measure(
+            let empty_feature = || Feature::new(ColumnValues::Numbers(Vec::new()));
+            return self.by_name.entry(name.to_owned()).or_insert_with(empty_feature).measure(
                 kind,
                 column,
                 self.is_current,
@@ -177,13 +178,15 @@ impl FeatureSet {
             .by_name
             .entry(name.to_owned())
             .or_insert_with(|| Feature::new(ColumnValues::Categories(BTreeMap::new())));
-        // Models without missing values get an empty string for one, and the inference log may have either.
+        // An empty string counts as missing. Models that take no nulls get one in place of a null, so the inference
+        // log may have either form.
         let present = || texts.as_string::<i32>().iter().flatten().filter(|text| !text.is_empty());
         feature.missing += (texts.len() - present().count()) as u64;
         if let ColumnValues::Categories(words) = &mut feature.values {
             for text in present() {
                 let word = match text {
                     _ if words.len() <= CATEGORIES_MAX => text,
+                    // A baseline column with this many categories is dropped as an identifier, so stop counting.
                     _ if !self.is_current => break,
                     // No baseline has such a long string as a category.
                     _ if text.len() > CATEGORY_BYTES_MAX => LONG_TEXTS,
@@ -211,8 +214,8 @@ impl FeatureSet {
 }
 
 fn push(features: &mut BTreeMap<String, Feature>, name: String, number: Option<f64>) {
-    let nothing = || Feature::new(ColumnValues::Numbers(Vec::new()));
-    let feature = features.entry(name).or_insert_with(nothing);
+    let empty_feature = || Feature::new(ColumnValues::Numbers(Vec::new()));
+    let feature = features.entry(name).or_insert_with(empty_feature);
     match (&mut feature.values, number.filter(|number| number.is_finite())) {
         (ColumnValues::Numbers(numbers), Some(number)) => numbers.push(number),
         _ => feature.missing += 1,

@@ -14,7 +14,8 @@ use crate::error::bounded;
 use crate::tensor::input_rules::InputRules;
 
 const WARNINGS_MAX: usize = 16;
-/// Text in the engine note, the line that shows users which engine runs a version.
+/// Appears in the engine note if the model has reproduced its training predictions. The engine note is the line that
+/// shows users which engine runs a version.
 pub const EQUALS_TRAINING: &str = "equal to the training predictions";
 
 pub(crate) struct Description {
@@ -32,7 +33,7 @@ pub(crate) struct Description {
     pub mlflow_form: Option<String>,
     /// For each output, the JSON list of the classes that its columns represent.
     pub classes: Vec<Option<Arc<str>>>,
-    /// For the user who pushes or runs the model.
+    /// Warnings to show to the user who pushes or runs the model.
     pub warnings: Vec<String>,
     /// Python and the imported packages, with their versions.
     pub packages: String,
@@ -120,7 +121,7 @@ impl Description {
         })
     }
 
-    /// The end of the note about the engine; empty without training predictions.
+    /// The suffix of the engine note; empty if no training predictions were supplied.
     pub(crate) fn trained_note(&self) -> String {
         match self.trained_rows {
             0 => String::new(),

@@ -21,7 +21,7 @@ const LINES_PER_SECOND_MAX: u32 = 200;
 /// Maximum number of exceptions that are logged for one version in a second.
 const EXCEPTIONS_PER_SECOND_MAX: u32 = 5;
 const REQUEST_ID_BYTES_MAX: usize = 128;
-/// Lines that are kept.
+/// Number of recent lines that are kept to explain an exit of the process.
 const LAST_LINES: usize = 40;
 /// Longest time to wait for the end of the output of a dead process. A child of the model may hold it open.
 const END_TIME_MAX: Duration = Duration::from_millis(200);
@@ -35,12 +35,14 @@ pub(super) struct ModelLog {
 }
 
 impl ModelLog {
-    /// Reads the output on a thread of its own. Lines name the files in `folder` without the folder.
+    /// Reads the output on a thread of its own. The path prefix `folder` is removed from every line, and the lines
+    /// are logged under the version `about`.
     pub(super) fn follow(output: PipeReader, folder: String, about: Option<VersionKey>) -> io::Result<Self> {
         let last = Arc::new(Mutex::new(VecDeque::new()));
         let (open, until_end) = mpsc::channel();
-        let kept = Arc::clone(&last);
+        let shared_last = Arc::clone(&last);
         thread::Builder::new().name("python log".to_owned()).spawn(move || {
+            // Dropping the sender when the thread ends signals the end of the output.
             let _open = open;
             let mut output = BufReader::new(output);
             let mut rate_limiter = LogRateLimiter::new(Instant::now(), LINES_PER_SECOND_MAX);
@@ -55,7 +57,7 @@ impl ModelLog {
                     }
                     log_line(about.as_ref(), &line);
                 }
-                let mut last = kept.lock();
+                let mut last = shared_last.lock();
                 last.push_back(line);
                 if last.len() > LAST_LINES {
                     last.pop_front();
@@ -72,7 +74,7 @@ impl ModelLog {
     }
 }
 
-/// Returns the reason of a crash with the line of the model, or else the last line.
+/// Returns the reason for a crash and its location in the model's code. Without a crash report, returns the last line.
 fn summary(lines: &VecDeque<String>) -> String {
     let crash = lines.iter().skip_while(|line| !line.starts_with(CRASH));
     let Some(reason) = crash.clone().next() else { return lines.back().cloned().unwrap_or_default() };
@@ -100,8 +102,9 @@ impl ExceptionLog {
         self.about.is_some()
     }
 
-    /// Without a log, an exception that only refuses a row is left out, because the command reports that row.
-    /// `request_id` is the protocol's field `id`, and `header_id` the id in the header `x-request-id`. Both may be empty.
+    /// Logs a traceback. A CLI command has no log and prints it instead, unless the exception only rejects an invalid
+    /// row (`refuses_row`), which the command reports itself.
+    /// `request_id` is the request's field `id`, and `header_id` is its header `x-request-id`. Both may be empty.
     pub fn add(&mut self, traceback: &str, request_id: &str, header_id: &str, refuses_row: bool) {
         if has_no_log() && refuses_row || !self.rate_limiter.admits(Instant::now()) {
             return;
@@ -114,7 +117,7 @@ impl ExceptionLog {
         let request_id = &request_id[..request_id.floor_char_boundary(REQUEST_ID_BYTES_MAX)];
         let request_id = Some(request_id).filter(|id| !id.is_empty());
         let x_request_id = Some(header_id).filter(|id| !id.is_empty());
-        // Indented lines cannot pass for records of their own.
+        // Indent the lines, so that none can be mistaken for a separate log record.
         let traceback = traceback.trim_end().replace('\r', "").replace('\n', "\n  ");
         let left_out = self.rate_limiter.left_out();
         tracing::warn!(

@@ -44,9 +44,9 @@ struct State {
     /// Whether the process was reaped, so that its PID may be reused.
     is_reaped: bool,
     is_killed_here: bool,
-    /// Reason for the end, once everything about it is known.
+    /// Why the process has ended. It is set after the process is reaped and its last output is read.
     ending: Option<String>,
-    /// The last output of the process. It may be any caller's data, so it is not part of `ending`.
+    /// The last output of the process. It may contain any caller's request data, so it is not part of `ending`.
     last_output: String,
     when_lost: Option<Box<dyn FnOnce(String) + Send>>,
 }
@@ -61,12 +61,12 @@ impl ModelProcess {
         about: Option<VersionKey>,
         groups: &ProcessGroups,
     ) -> io::Result<(Arc<Self>, UnixStream)> {
-        let (socket, its_socket) = UnixStream::pair()?;
-        let (its_lifeline, lifeline) = io::pipe()?;
-        let (output, its_output) = io::pipe()?;
+        let (socket, child_socket) = UnixStream::pair()?;
+        let (child_lifeline, lifeline) = io::pipe()?;
+        let (output, child_output) = io::pipe()?;
         let log = ModelLog::follow(output, folder.model_path_prefix(), about)?;
-        send_files(&socket, &[memory, its_lifeline.as_fd()])?;
-        let child = spawn(command, its_socket, its_output)?;
+        send_files(&socket, &[memory, child_lifeline.as_fd()])?;
+        let child = spawn(command, child_socket, child_output)?;
         let group = Pid::from_child(&child);
         let process_exit = Arc::new(ProcessExit { state: Mutex::default(), ended: Condvar::new() });
         let membership = groups.add(group.as_raw_pid());
@@ -79,8 +79,8 @@ impl ModelProcess {
         let watched = socket.try_clone()?;
         thread::Builder::new().name("python watch".to_owned()).spawn(move || {
             process_exit.watch(child, &log, folder);
-            // A child that has left the group may hold the other end. A run would wait for its response
-            // forever.
+            // A child that has left the process group may still hold the other end of the socket. Without this
+            // shutdown, a run would wait for its response forever.
             let _ = watched.shutdown(Shutdown::Both);
         })?;
         Ok((Arc::new(process), socket))
@@ -156,7 +156,7 @@ impl ProcessExit {
         let _ = retry_on_intr(|| waitid(WaitId::Pid(group), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT));
         let (status, is_killed_here) = {
             let mut state = self.state.lock();
-            // Its children remain. No other group has this number before the process is reaped.
+            // Kill the remaining children before reaping the process, while the group's id cannot be reused yet.
             let _ = kill_process_group(group, Signal::KILL);
             state.is_reaped = true;
             (child.wait(), state.is_killed_here)
@@ -174,8 +174,8 @@ impl ProcessExit {
             state.when_lost.take()
         };
         self.ended.notify_all();
-        if let Some(act) = when_lost {
-            act(ending);
+        if let Some(callback) = when_lost {
+            callback(ending);
         }
     }
 }
@@ -186,7 +186,7 @@ fn spawn(mut command: Command, socket: UnixStream, output: PipeWriter) -> io::Re
     command.stdout(output.try_clone()?).stderr(output).stdin(OwnedFd::from(socket)).process_group(0).spawn()
 }
 
-/// Sends files by the socket, so that no other process that starts meanwhile inherits them.
+/// Sends file descriptors over the socket, so that no other process that starts meanwhile inherits them.
 fn send_files(socket: &UnixStream, files: &[BorrowedFd<'_>; 2]) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut message = SendAncillaryBuffer::new(&mut space);

@@ -1,4 +1,4 @@
-//! One Python model: its process, and the contents of the next run.
+//! One Python model: its process, and the input data of the next run.
 
 use std::io::{self, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -36,7 +36,7 @@ const CONTEXT_LOST: &str = "its process has lost its CUDA context, and fails on 
 /// One model. Call `fill` first, then `run`.
 pub(crate) struct PythonSession {
     pub description: Description,
-    /// A node with a GPU offers it to every Python model, and most do not use it.
+    /// Whether the process has loaded CUDA. A GPU node offers its GPU to every model (`sees_gpu`), but few use it.
     pub uses_gpu: bool,
     sees_gpu: bool,
     /// Whether the CUDA context is lost. The process stays alive so that the request gets its error, until the
@@ -145,7 +145,8 @@ impl PythonSession {
         self.fill(std::slice::from_ref(request));
         self.extras.is_quiet = true;
         self.only_request = None;
-        self.call(stop, &mut None)
+        let mut ignored_traceback = None;
+        self.call(stop, &mut ignored_traceback)
     }
 
     /// Reason why the process has ended; `None` while it lives.
@@ -158,9 +159,9 @@ impl PythonSession {
         self.process.memory_bytes()
     }
 
-    /// Calls `act` with the reason if the process ends before the session is dropped.
-    pub(crate) fn when_lost(&self, act: impl FnOnce(String) + Send + 'static) {
-        self.process.when_lost(act);
+    /// Calls `callback` with the reason if the process ends before the session is dropped.
+    pub(crate) fn when_lost(&self, callback: impl FnOnce(String) + Send + 'static) {
+        self.process.when_lost(callback);
     }
 
     /// Takes the contents of the requests for the next run. Every path to the model leads through here, so this is
@@ -172,7 +173,7 @@ impl PythonSession {
         } else {
             None
         };
-        // Requests share a run only if they agree in all of this.
+        // Requests share a run only if their extras are equal, so the first request represents all of them.
         self.extras =
             requests.first().map(|first| RunExtras::new(self.inputs.len(), first)).unwrap_or_default();
         self.extras.scores = scores::wanted_by_any(declared, requests);
@@ -198,7 +199,7 @@ impl PythonSession {
                     None => input.shape.extend_from_slice(shape),
                 }
             }
-            // The frame has the rank of the signature, also for packed lists.
+            // The process expects the rank that the signature declares, so pad the shorter shape of packed lists.
             input.shape.resize(input.shape.len().max(shape.len()), 1);
         }
     }
@@ -241,11 +242,11 @@ impl PythonSession {
         let mut traceback = None;
         self.call(stop, &mut traceback).map_err(|error| {
             let names_cuda = |text: &str| CUDA_ERROR_KEYWORDS.iter().any(|word| text.contains(word));
-            let is_suspect = self.sees_gpu
+            let may_have_lost_gpu = self.sees_gpu
                 && (names_cuda(&error.to_string()) || traceback.as_deref().is_some_and(names_cuda));
             let error = self.with_traceback(error, traceback);
             // The mention of CUDA may come from request data, so a run on the sample confirms the loss.
-            if is_suspect {
+            if may_have_lost_gpu {
                 self.has_lost_gpu = self.try_rows(&Arc::new(self.sample()), stop).is_err();
             }
             error
@@ -261,12 +262,12 @@ impl PythonSession {
             RunError::Failed(format!("the request cannot be given to its process: {error}").into())
         };
         let inputs = self.inputs.iter().map(|input| (&input.chunks[..], &input.shape[..]));
-        let requests = self.memory.write(inputs).map_err(failed)?;
+        let input_locations = self.memory.write(inputs).map_err(failed)?;
         let started = Instant::now();
         let process = Arc::clone(&self.process);
         let mut extra_names = Vec::new();
         let reply = stop.run_in(&process, || -> io::Result<Result<Vec<u8>, RunError>> {
-            self.socket.get_mut().write_all(&wire::run_frame(&requests, &self.extras))?;
+            self.socket.get_mut().write_all(&wire::run_frame(&input_locations, &self.extras))?;
             loop {
                 match wire::read_reply(&mut self.socket)? {
                     Reply::Answer(contents) => return Ok(Ok(contents)),
@@ -282,20 +283,21 @@ impl PythonSession {
             Some(Err(_)) => return Err(RunError::Failed(self.process.end().into())),
             None => return Err(RunError::Failed("runs were ended".into())),
         };
+        // The response holds the declared outputs, then the requested scores, then the undeclared fields.
         let declared = &self.description.declared.outputs;
         let extra = |name, data_type| TensorSpec { name, data_type, shape: Vec::new(), optional: false };
         let scores = self.extras.scores.iter().map(|name| extra((*name).to_owned(), DataType::Fp64));
         let extras: Vec<_> =
             scores.chain(extra_names.into_iter().map(|name| extra(name, DataType::Bytes))).collect();
         let specs: Vec<&TensorSpec> = declared.iter().chain(&extras).collect();
-        let (mut columns, answers) =
+        let (mut columns, output_locations) =
             columns(&self.memory, &specs, &contents).map_err(|cause| RunError::Failed(cause.into()))?;
         let extras =
             extras.into_iter().map(|spec| spec.name).zip(columns.split_off(declared.len())).collect();
         for (column, classes) in columns.iter_mut().zip(&self.description.classes) {
             column.classes.clone_from(classes);
         }
-        self.memory.shrink(&requests, &answers).map_err(failed)?;
+        self.memory.shrink(&input_locations, &output_locations).map_err(failed)?;
         Ok(RunOutput { columns, extras, relayed: None, started, ended })
     }
 
@@ -306,7 +308,9 @@ impl PythonSession {
         if self.exceptions.runs_on_node() {
             return error.with_traceback(&traceback);
         }
-        self.exceptions.add(&traceback, id, "", matches!(error, RunError::Invalid(_)));
+        let header_id = "";
+        let refuses_row = matches!(error, RunError::Invalid(_));
+        self.exceptions.add(&traceback, id, header_id, refuses_row);
         error
     }
 }

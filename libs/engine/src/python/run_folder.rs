@@ -1,5 +1,5 @@
 //! The folder in which the process of a model works. The model may write there: the files that were pushed
-//! stay as they are, and temporary files go with the process.
+//! stay as they are, and temporary files are deleted when the process ends.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::SAMPLE_TABLES;
 use crate::bundle::{FolderKind, IgnoreRules, chain_parts, python_files};
 use crate::chain::PicklesInChain;
 
-/// Larger files need not be copied if they are the user's own.
+/// Larger files are linked instead of copied, where linking is allowed.
 const COPIED_BYTES_MAX: u64 = 16 << 20;
 /// Package that runs the model, as `python3 -m` finds it in the folder.
 pub(super) const RUNNER: &str = "starling_runner";
@@ -32,7 +32,7 @@ pub(super) struct RunFolder {
 }
 
 impl RunFolder {
-    /// Fills the folder with the files of `model`, which may also be a single file that is read where it is.
+    /// Fills the folder with the files of `model`. If `model` is a single file, it is not copied.
     /// If `may_link` is set, large files are linked and not copied, so the model can change them.
     pub(super) fn make(model: &Path, may_link: bool, is_registered: bool) -> Result<Self, String> {
         let folder = tempfile::Builder::new().prefix("python-").tempdir();
@@ -53,14 +53,14 @@ impl RunFolder {
         };
         fill().map_err(cannot_fill)?;
         if model.is_dir() {
-            // The user's own folder has the files that a push would send. A stored version has them already.
+            // In the user's own folder, skip the files that a push would ignore. A stored version is already filtered.
             let ignored = (may_link && !is_registered).then(|| IgnoreRules::new(model)).transpose();
             let listing = ignored.and_then(|ignored| {
                 python_files(model, ignored.as_ref().map_or(FolderKind::Stored, FolderKind::Project))
             });
             let mut files = listing.map_err(|error| error.to_string())?.files;
             for part in chain_parts(model).map_err(|error| error.to_string())? {
-                // Other engines read these files, which may be large.
+                // Skip the files of the pipeline's other models: other engines read them, and they may be large.
                 let part_files = part.files().map_err(|error| error.to_string())?;
                 files.retain(|_, file| !part_files.contains(file));
             }
@@ -103,7 +103,7 @@ impl RunFolder {
             "precedes_a_model": in_chain.is_some_and(|chain| !chain.is_last),
         });
         if let Some(sample) = in_chain.and_then(|chain| chain.sample.as_ref()) {
-            // The file may be a link to the user's own, so it is not overwritten.
+            // The file may be a link to the user's own file, so remove it instead of writing through the link.
             for name in SAMPLE_TABLES.into_iter().chain(["sample.json"]) {
                 let _ = fs::remove_file(self.model().join(name));
             }

@@ -54,7 +54,7 @@ pub(crate) type ExportResult = Result<Export, String>;
 
 pub(crate) struct Export {
     pub plan: Bytes,
-    /// JSON with the rows on which the runner has compared itself with the library.
+    /// JSON with the rows on which the runner has compared its predictions with those of the model's library.
     pub reference_rows: Bytes,
 }
 
@@ -128,17 +128,16 @@ impl StartingProcess {
         Ok(starting)
     }
 
-    /// Waits until the model is loaded. Returns its plan too, if an export was tried. Blocking, for some seconds and
-    /// more.
+    /// Waits until the model is loaded. Returns its plan too, if an export was tried. Blocks for seconds or longer.
     pub(crate) fn load(mut self) -> Result<(PythonSession, Option<ExportResult>), OpenError> {
         if self.fingerprint.is_some() {
-            // If the process has ended, the next read reports the reason.
+            // An empty frame tells the waiting process to continue. If it has ended, the next read reports the reason.
             let _ = self.socket.get_mut().write_all(&wire::run_frame(&[], &RunExtras::default()));
         }
         let mut description = Description::read(self.read()?.into())?;
         let exported = description.plan.take().map(|plan| match plan {
             DescribedPlan::File(_) => {
-                let take = |name| take_file(&self.folder.join(name));
+                let take = |name| read_and_delete(&self.folder.join(name));
                 Ok(Export { plan: take(PLAN_FILE)?, reference_rows: take(REFERENCE_FILE)? })
             }
             DescribedPlan::Prevented(reason) => Err(crate::error::bounded(reason)),
@@ -171,7 +170,7 @@ impl StartingProcess {
     }
 }
 
-fn take_file(file: &Path) -> Result<Bytes, String> {
+fn read_and_delete(file: &Path) -> Result<Bytes, String> {
     if file.metadata().is_ok_and(|metadata| metadata.len() > PLAN_BYTES_MAX) {
         return Err(format!("its compiled form is larger than {} MiB", PLAN_BYTES_MAX >> 20));
     }

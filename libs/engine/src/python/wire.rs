@@ -39,9 +39,9 @@ pub(super) struct TensorLocation {
 pub(super) enum Reply {
     Answer(Vec<u8>),
     Error(RunError),
-    /// Goes before the error that it belongs to.
+    /// Is sent before the error that it belongs to.
     Traceback(String),
-    /// Goes before a response that ends with fields which the sample did not produce.
+    /// The names of output fields that the model did not return for its sample. The next response ends with them.
     ExtraNames(Vec<String>),
 }
 
@@ -121,7 +121,7 @@ pub(super) fn read_reply(socket: &mut impl Read) -> io::Result<Reply> {
     })
 }
 
-/// Parses an error: a description, and after a zero byte the full message if that may contain request data.
+/// Parses an error, which is `DESCRIPTION` or `DESCRIPTION\0MESSAGE`. Only the message may contain request data.
 fn reason(contents: &[u8]) -> Reason {
     let text = String::from_utf8_lossy(contents);
     match text.split_once('\0') {

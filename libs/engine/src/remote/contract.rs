@@ -1,6 +1,6 @@
 //! A contract records the shape of a remote service's requests and responses. Versions that replace the service
-//! inherit it. A contract enters the Raft log, so it has no value of the sample, and no key beyond those of the
-//! signature, the `envelope` and the format.
+//! inherit it. A contract is stored in the Raft log, so it must not reveal the sample's data: values are blanked, and
+//! only the keys that the signature, the `envelope` (the JSON around the rows) or the format name are recorded.
 
 use std::collections::BTreeSet;
 
@@ -85,19 +85,19 @@ pub enum RowsLayout {
     },
 }
 
-/// The first call of a push, with its values.
+/// The request and response of the first call to the service during a push, before their values are blanked.
 #[derive(Debug, Default)]
 pub struct Exchange {
     pub request: Value,
-    /// The number of its rows; `None` if the body itself is one.
+    /// The number of rows in the request; `None` if the body itself is a single row.
     pub row_count: Option<usize>,
-    /// `None` if callers get a rewritten one.
+    /// `None` if callers get a rewritten response.
     pub response: Option<Value>,
     /// The HTTP status; `None` for 200.
     pub status: Option<u32>,
     /// Whether the response was plain text.
     pub is_text: bool,
-    /// The value for each row, from all calls of the push.
+    /// The service's result for each row, from all calls of the push.
     pub rows: Vec<Value>,
     /// Whether the format is `json`.
     pub has_own_layout: bool,
@@ -196,7 +196,7 @@ impl RowsLayout {
         match (blank, exchange.row_count) {
             _ if exchange.is_text => Self::Text,
             (Value::Array(_), Some(_)) => Self::List,
-            // One row without lists does not show that several rows would share the values.
+            // If only one row was sent and no field is a column, the object is taken to be that row instead.
             (Value::Object(fields), Some(rows)) if rows > 1 || fields.values().any(is_column) => {
                 let shared = fields.iter().filter(|(_, value)| !is_column(value));
                 Self::Columns { shared: shared.map(|(key, _)| key.clone()).collect() }
@@ -253,7 +253,7 @@ impl KnownPaths {
                 }
                 blank.into()
             }
-            // Such an object represents NaN or an infinity.
+            // An object that is not a record represents NaN or an infinity.
             Value::Number(_) | Value::Object(_) => 0.0.into(),
         }
     }

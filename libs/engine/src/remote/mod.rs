@@ -1,5 +1,5 @@
 //! Remote versions, which an external service serves. An admin declares the service in a `Remote` document, and the
-//! version's files hold only that name and a sample. The node supplies the clients, so this crate makes no call.
+//! version's files hold only the document's name and a sample. The node supplies the clients that call the service.
 
 mod caller_parts;
 pub mod contract;
@@ -38,7 +38,7 @@ use crate::tensor::columns_out::OutputColumn;
 pub const REMOTE_FILE: &str = "starling-remote.json";
 /// Feature level from which every node serves remote versions.
 pub const REMOTES_SINCE: FeatureLevel = FeatureLevel::new(17);
-/// Feature level from which every node passes bodies on, and leaves optional inputs out.
+/// Feature level from which every node forwards raw request bodies to the service, and can omit optional inputs.
 pub const RAW_BODIES_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// Replaces the node's `max_run_time`, because the service's `timeout` limits each call.
 pub const REMOTE_RUN_TIME_MAX: Duration = Duration::from_hours(24);
@@ -48,7 +48,7 @@ pub const ROW_KEYS: [&str; 2] = ["instances", "dataframe_records"];
 pub const ONLY_INPUT: &str = "input";
 /// The output of a service that answers a row with a plain value, and not with an object.
 pub const ONLY_OUTPUT: &str = "output";
-/// The rows of a table or an explanation in one call, unless the user sets another number.
+/// The default number of rows per call when a table is scored or a prediction is explained.
 pub const REMOTE_ROWS: u32 = 64;
 const NOT_DEPLOYED: &str =
     "it is a remote version, whose service only nodes can call; push it, and name the deployed model";
@@ -68,7 +68,7 @@ pub trait RemoteServices: Send + Sync {
 }
 
 pub trait RemoteService: Send + Sync {
-    /// A call is never repeated. Blocking.
+    /// Calls the service once, without retries. Blocking.
     fn infer(&self, call: &RemoteCall<'_>) -> Result<RemoteResponse, RunError>;
 
     /// The parts of a request that the service's format can carry.
@@ -104,19 +104,19 @@ pub struct RemoteMetadata {
     pub notice: Option<String>,
     /// Whether the server's configuration says that the first axis is not a batch axis.
     pub has_no_batch_axis: bool,
-    /// Whether the service takes nothing but its callers' bodies.
+    /// Whether the service takes only raw request bodies from callers, and no requests built from tensors.
     pub takes_only_bodies: bool,
-    /// The envelope of the service's model.
+    /// Where the rows are nested in the JSON of requests and responses.
     pub envelope: Option<Envelope>,
 }
 
 #[derive(Debug, Default)]
 pub struct RemoteResponse {
-    /// The outputs by name. With a reply, those that could not be derived are left out.
+    /// The outputs by name. If `reply` is set, outputs that could not be derived from it are left out.
     pub outputs: Vec<(String, OutputColumn)>,
-    /// Set if a body was passed on.
+    /// The service's raw response. Set if a caller's raw body was forwarded.
     pub reply: Option<Box<RawReply>>,
-    /// Whether the format promises its callers a different form than the reply has.
+    /// Whether callers get a rewritten response, because `reply` is not in the form that the format promises.
     pub is_rewritten: bool,
     /// Warnings for the user who pushes the version.
     pub notices: Vec<String>,

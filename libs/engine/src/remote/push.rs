@@ -44,10 +44,10 @@ pub(super) fn describe_service(
     let service = link.service().map_err(String::from)?;
     let mut metadata = service.metadata()?;
     let mut warnings = Vec::from_iter(metadata.notice.take());
-    let require_for_old_nodes = |inputs: &mut [TensorSpec]| {
+    let make_required_if_nodes_are_old = |inputs: &mut [TensorSpec]| {
         inputs.iter_mut().for_each(|input| input.optional &= level >= RAW_BODIES_SINCE);
     };
-    require_for_old_nodes(&mut metadata.inputs);
+    make_required_if_nodes_are_old(&mut metadata.inputs);
     let declared = DeclaredInputs::new(folder)?;
     if !declared.is_empty() && !metadata.inputs.is_empty() {
         return Err("inputs: the server declares its inputs itself; remove the option".to_owned().into());
@@ -62,6 +62,7 @@ pub(super) fn describe_service(
         metadata.inputs = declared.override_inferred(inputs)?;
         if level >= CONTRACTS_SINCE {
             match (vector_length, declared.shape(ONLY_INPUT)) {
+                // The user has declared the input as a vector, so the list is one row.
                 (Some(_), Some([_])) => body.rows = None,
                 (Some(length @ 2..), None) => undecided_length = Some(length as i64),
                 _ => {}
@@ -76,7 +77,7 @@ pub(super) fn describe_service(
         sample_rows = body.rows.unwrap_or(1) as usize;
         (None, Ok(Vec::new()), CallerParts { body: Some(body), ..CallerParts::default() })
     } else if let Some(mut sample) = Sample::read(folder)? {
-        // A node of an earlier release would round the numbers for the service.
+        // A node of an earlier release would round FP32 inputs before it sends them to the service, so use FP64.
         for input in
             sample.inputs.iter_mut().filter(|it| level < RAW_BODIES_SINCE && it.data_type == DataType::Fp32)
         {
@@ -88,7 +89,7 @@ pub(super) fn describe_service(
         if !metadata.inputs.is_empty() {
             sample = sample.for_inputs(&metadata.inputs)?;
         }
-        require_for_old_nodes(&mut sample.inputs);
+        make_required_if_nodes_are_old(&mut sample.inputs);
         metadata.inputs.clone_from(&sample.inputs);
         let request = sample.to_send().ok_or_else(|| {
             "the first rows of the sample lack a list, or do not fit the service's types".to_owned()
@@ -102,6 +103,7 @@ pub(super) fn describe_service(
     } else {
         return Ok(ServiceDescription { own: metadata, sample: None, warnings, exchange: None });
     };
+    // Send the sample, and ask for the outputs that the version's output map reads.
     let is_declared = |name: &str| metadata.outputs.iter().any(|spec| spec.name == name);
     let sources = map.iter().flat_map(|map| &map.0).map(|it| OutputRef::parse(&it.from, is_declared).output);
     let sources = distinct(sources);
@@ -119,12 +121,13 @@ pub(super) fn describe_service(
     };
     let refused = |error: RunError| format!("the service does not answer the sample: {error}");
     let answer = inputs.and_then(call).map_err(refused)?;
+    // Complete the signature from the response.
     let is_one_row = answer.exchange.as_ref().is_some_and(|exchange| exchange.row_count.is_none());
     if is_one_row && let Some(input) = metadata.inputs.first_mut() {
         input.shape.extend(undecided_length);
     }
     if has_guessed_types && (sample_rows == 1 || is_one_row && undecided_length.is_some()) {
-        warnings.extend(guessed_integers(&metadata.inputs, &declared));
+        warnings.extend(guessed_integers_warning(&metadata.inputs, &declared));
     }
     let spec = |(name, column): (String, OutputColumn)| {
         let shape = [-1].into_iter().chain(column.shape.into_iter().skip(1)).collect();
@@ -142,9 +145,9 @@ pub(super) fn describe_service(
     Ok(ServiceDescription { own: metadata, sample, warnings, exchange: answer.exchange })
 }
 
-/// One row does not show whether a number is always an integer. FP64 is not a safe guess either, because it rounds
-/// ids.
-fn guessed_integers(inputs: &[TensorSpec], declared: &DeclaredInputs) -> Option<String> {
+/// Warns about inputs that were inferred as INT64 from one row, which does not show that they are always integers.
+/// Inferring FP64 instead would not be safe either, because it rounds large ids.
+fn guessed_integers_warning(inputs: &[TensorSpec], declared: &DeclaredInputs) -> Option<String> {
     let guessed =
         inputs.iter().filter(|input| input.data_type == DataType::Int64 && !declared.has_type(&input.name));
     let names = Vec::from_iter(guessed.map(|input| input.name.as_str()).take(NAMED_MAX)).join("', '");
@@ -153,7 +156,7 @@ format!("INT64 is guessed for '{names}' from the only row of the sample; if call
 })
 }
 
-/// Keeps the order of the names.
+/// Removes duplicate names, and keeps the order.
 pub(super) fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut seen = std::collections::BTreeSet::new();
     names.filter(|name| seen.insert(*name)).map(str::to_owned).collect()

@@ -27,7 +27,7 @@ pub(crate) struct Sample {
     pub written_rows: Vec<String>,
 }
 
-/// The sample of a service that takes only bodies.
+/// The sample of a service that takes only raw request bodies (`format: json`).
 pub(super) struct SampleBody {
     pub body: RawBody,
     pub inputs: Vec<TensorSpec>,
@@ -55,8 +55,9 @@ impl SampleBody {
         let rows = listed.map_or_else(|| std::slice::from_ref(unwrapped), Vec::as_slice);
         let mut fields = BTreeMap::<String, Vec<Value>>::new();
         for row in rows {
+            let flattens = true;
             let named =
-                if is_record(row) { fields_of(row, true) } else { vec![(ONLY_INPUT.to_owned(), row)] };
+                if is_record(row) { fields_of(row, flattens) } else { vec![(ONLY_INPUT.to_owned(), row)] };
             named.into_iter().for_each(|(name, value)| fields.entry(name).or_default().push(value.clone()));
         }
         let mut inputs = Vec::new();
@@ -133,7 +134,8 @@ impl Sample {
         })
     }
 
-    /// Keeps the columns for these inputs, with their types. The sample only decides whether a single value is in a list.
+    /// Keeps the columns of the `wanted` inputs, and gives them the wanted types and shapes. As an exception, a column
+    /// of scalars keeps its shape `[-1]` where `[-1, 1]` is wanted.
     pub(super) fn for_inputs(mut self, wanted: &[TensorSpec]) -> Result<Self, String> {
         let column = |spec: &TensorSpec| {
             let index = self.inputs.iter().position(|own| own.name == spec.name);
@@ -162,8 +164,8 @@ impl Sample {
         Ok(Self { inputs, columns, written_rows: self.written_rows })
     }
 
-    /// The first rows as a request for a local model; `None` if they do not fit. A single input that no column is named after
-    /// takes all columns.
+    /// The first rows as a request for a local model; `None` if they do not fit. If the model has only one required
+    /// input and no column has its name, all columns are joined into that input.
     pub(crate) fn into_request(mut self, inputs: &[TensorSpec], rows: usize) -> Option<CheckedRequest> {
         let required = Vec::from_iter(inputs.iter().filter(|input| !input.optional));
         if let [only] = required[..]
@@ -192,14 +194,14 @@ impl Sample {
         self.first_rows(SENT_ROWS_MAX)
     }
 
-    /// `None` if the rows have no common form.
+    /// The first rows as a request; `None` if the values of some input do not form a tensor of its rank.
     pub(super) fn first_rows(&self, rows: usize) -> Option<CheckedRequest> {
         let rows = rows.min(self.columns.iter().map(Vec::len).max()?);
         let input = |(spec, values): (&TensorSpec, &Vec<Value>)| {
-            let gaps = values.iter().take(rows).filter(|value| value.is_null()).count();
-            // Only a single value can be null in a tensor.
-            let has_null_list = gaps > 0 && spec.shape.len() > 1;
-            let is_all_null = gaps == values.len().min(rows);
+            let null_count = values.iter().take(rows).filter(|value| value.is_null()).count();
+            // A tensor can represent a missing scalar, but not a missing list.
+            let has_null_list = null_count > 0 && spec.shape.len() > 1;
+            let is_all_null = null_count == values.len().min(rows);
             if spec.optional && (is_all_null || has_null_list) {
                 return Some(CheckedInput::absent());
             }
@@ -247,7 +249,7 @@ impl JsonSample {
             if document.kind() == JsonKind::List { document.elements().collect() } else { vec![document] };
         let read = |row: &Json<'_>| python_json::from_slice::<Map<String, Value>>(row.text().as_bytes()).ok();
         let rows = written.iter().map(read).collect::<Option<Vec<_>>>()?;
-        // A service may take its columns by their position, and a `Map` sorts them.
+        // A service may take its columns by position. A `Map` sorts its keys, so take their order from the file.
         let mut seen = BTreeSet::new();
         let names = written.iter().flat_map(|row| row.entries()).map(|(name, _)| name.into_owned());
         let names = Vec::from_iter(names.filter(|name| seen.insert(name.clone())));
@@ -266,13 +268,14 @@ impl JsonSample {
 /// Missing values do not change the type of an input, because every input may have them.
 fn infer_input(name: &str, values: &[Value]) -> Result<TensorSpec, String> {
     let given = Vec::from_iter(values.iter().filter(|value| !value.is_null()));
-    let column = if given.is_empty() { None } else { column_of_json(&given, false) };
+    let expects_text = false;
+    let column = if given.is_empty() { None } else { column_of_json(&given, expects_text) };
     let column =
         column.ok_or_else(|| format!("the sample has no value for '{name}', so its type is unknown"))?;
     let leaf = std::iter::successors(given.first().copied(), |value| value.get(0)).last();
-    let is_json = column.shape.len() == 1 && !given.iter().all(|it| it.is_string())
+    let has_non_strings = column.shape.len() == 1 && !given.iter().all(|it| it.is_string())
         || !leaf.is_some_and(Value::is_string);
-    if column.data_type == DataType::Bytes && is_json {
+    if column.data_type == DataType::Bytes && has_non_strings {
         return Err(format!(
             "'{name}' in the sample has objects, mixed types or lists of different lengths, which only `format: json` can pass on"
         ));

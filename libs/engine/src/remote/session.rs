@@ -45,9 +45,9 @@ struct RemoteVersion {
     map: Vec<MappedOutput>,
     /// Whether the version has the option `outputs`, which ignores the fields that it does not name.
     has_map: bool,
-    /// The service's own outputs, as far as the declared ones show them.
+    /// The service's own outputs, reconstructed from the version's declared outputs.
     expected: Vec<TensorSpec>,
-    /// The outputs that the option names, and that every call asks for.
+    /// The service's outputs that the option `outputs` reads. Every call asks for them.
     sources: Vec<String>,
     kinds: Vec<OutputKind>,
     classes: Vec<OutputClasses>,
@@ -86,14 +86,14 @@ impl RemoteSession {
                 let named = Vec::from_iter(
                     output_classes::declared(path).unwrap_or_default().into_keys().map(matrix),
                 );
-                let (map, own) = resolved(map, &named, path)?;
+                let (map, own) = resolve_map(map, &named, path)?;
                 (registered.clone(), sample, Vec::new(), map, own)
             }
             None => {
                 let ServiceDescription { own, sample, mut warnings, exchange } =
                     describe_service(&link, path, map.as_ref(), runtime.lowest_level)?;
                 let RemoteMetadata { inputs, mut outputs, has_no_batch_axis, .. } = own;
-                let (map, own) = resolved(map, &outputs, path)?;
+                let (map, own) = resolve_map(map, &outputs, path)?;
                 if let Some(map) = &map {
                     outputs = map.specs(&outputs)?.1;
                 }
@@ -101,6 +101,7 @@ impl RemoteSession {
                     && inputs.iter().chain(&outputs).all(|spec| spec.shape.first() == Some(&-1));
                 let signature = Signature { inputs, outputs, batchable, matrix: None };
                 if let Some(mut exchange) = exchange {
+                    // With an output map, callers get a rewritten response, so the service's own is not recorded.
                     exchange.response.take_if(|_| map.is_some());
                     contract = Contract::new(&link.name, &signature, &exchange).to_text();
                 }
@@ -116,7 +117,7 @@ impl RemoteSession {
         let mut map: Vec<MappedOutput> = map.map_or_else(unchanged, |map| map.0);
         let mut expected = Vec::new();
         for (mapped, spec) in map.iter_mut().zip(&declared.outputs) {
-            // A conversion to texts does not show whether the service has texts.
+            // If the map converts an output, for example to text, the service's own type is unknown. Assume FP64.
             let is_converted = mapped.data_type.replace(spec.data_type).is_some();
             let data_type = if is_converted { DataType::Fp64 } else { spec.data_type };
             let shape = match mapped.element {
@@ -228,13 +229,14 @@ impl RemoteSession {
         let underived = reply.as_ref().map(|reply| reply.underived.clone()).filter(|cause| !cause.is_empty());
         let problem = underived.or_else(|| problems.first().map(|(_, problem)| problem.clone()));
         let invalid = |problem| RunError::Failed(format!("the service's answer is wrong: {problem}").into());
-        // A response that cannot be rewritten is relayed too.
+        // Without an output map, the raw reply is relayed if it needs no rewriting or cannot be rewritten.
         let is_relayed = !has_map && reply.is_some() && (!answer.is_rewritten || problem.is_some());
         if let Some(reply) = reply.as_mut()
             && is_relayed
         {
             reply.underived = problem.unwrap_or_default();
         } else if parts.is_complete && !has_map {
+            // Return the outputs that the caller has requested, in the caller's order, including undeclared ones.
             let is_requested =
                 |name: &str| parts.outputs.is_empty() || parts.outputs.iter().any(|it| it == name);
             if let Some((_, problem)) = problems.into_iter().find(|(name, _)| is_requested(name)) {
@@ -255,6 +257,7 @@ impl RemoteSession {
                 return Err(RunError::WrongInput(reason));
             }
         } else {
+            // Return exactly the declared outputs. Any problem fails the run.
             let columns = problem.map_or(Ok(columns), Err).map_err(invalid)?;
             let columns = columns.into_iter().map(|(_, column)| column).collect();
             return Ok(RunOutput {
@@ -308,7 +311,7 @@ impl RemoteVersion {
 }
 
 /// Resolves the map for a service with these outputs. Also returns their classes.
-fn resolved(
+fn resolve_map(
     map: Option<OutputMap>,
     outputs: &[TensorSpec],
     path: &Path,

@@ -1,5 +1,5 @@
 //! Gives a model that takes records, such as one behind a `DictVectorizer`, a value for each key that a row leaves out.
-//! To such a model, that is not the same as a null.
+//! That value is the key's substitute. Such a model treats an absent key differently from a null.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +25,7 @@ pub(super) fn fill(substitutes: &Substitutes, request: &mut ModelInferRequest) -
     if request.inputs.is_empty() {
         return refuse("the rows have none of the model's keys; one row needs one at least".to_owned());
     }
+    // First fill the inputs that only some rows have, and count the rows.
     let mut rows = 0;
     for index in 0..request.inputs.len() {
         let sent = message_tensors::input(request, index);
@@ -46,6 +47,7 @@ pub(super) fn fill(substitutes: &Substitutes, request: &mut ModelInferRequest) -
             ));
         }
     }
+    // Then add the inputs that no row has.
     let needed_substitutes = needed_substitutes(substitutes, request);
     if rows.saturating_mul(needed_substitutes.len()) > ADDED_MAX {
         return refuse(format!("the rows leave out more than {ADDED_MAX} values; send fewer rows"));
@@ -96,6 +98,7 @@ fn put(
             filled
         }
         Substitute::Text(text) if data_type == DataType::Bytes => {
+            // Only explicit nulls stay marked as missing.
             let parameters = &mut request.inputs[index].parameters;
             let gaps = parameters.remove(MISSING_PARAMETER).and_then(|gaps| missing_positions(&gaps));
             let nulls = Vec::from_iter(gaps.unwrap_or_default().difference(positions).copied());
@@ -120,7 +123,7 @@ pub fn note(substitutes: &Substitutes, request: &ModelInferRequest) -> String {
     if needed.is_empty() { String::new() } else { serde_json::to_string(&needed).unwrap_or_default() }
 }
 
-/// The request as the version that wrote the [`note`] has read it, so that a replay gets the same values.
+/// Fills in the substitutes from a logged [`note`], so that a replay gets the same values as the original run.
 pub fn with_logged_substitutes<'a>(note: &str, request: &'a ModelInferRequest) -> Cow<'a, ModelInferRequest> {
     let filled = (!note.is_empty()).then(|| {
         let mut filled = request.clone();

@@ -14,7 +14,7 @@ use starling_tensors::{bytes_elements, element_count};
 
 use crate::InferError;
 
-/// One input for rows of a table, which come without a message.
+/// One input that is read from the rows of a table, and not from a request message.
 #[derive(Debug)]
 pub struct TableInput {
     /// Name in the signature.
@@ -101,7 +101,7 @@ impl CheckedRequest {
             && other.concatenable
             && self.inputs.len() == other.inputs.len()
             && self.inputs.iter().zip(&other.inputs).all(|(left, right)| match (&left.data, &right.data) {
-                // Only the parameters have no axis of rows.
+                // An input without axes holds the request's parameters, which must be equal within a run.
                 (InputData::Raw(own), InputData::Raw(others)) if left.shape.is_empty() => own == others,
                 _ => left.shape.get(1..) == right.shape.get(1..) && left.has_floats() == right.has_floats(),
             })
@@ -160,7 +160,7 @@ pub(crate) fn check_rows(
     assemble_request(model, signature, by_index)
 }
 
-/// Fills in the inputs that were left out. The request has raw contents and wants all outputs.
+/// Marks omitted inputs as absent, and fails if one is required. The result has raw contents and wants all outputs.
 fn assemble_request(
     model: &str,
     signature: &Signature,
@@ -238,8 +238,8 @@ fn wanted_outputs(
                 names(&signature.outputs)
             )));
         };
-        // An output that is named several times is still returned once, as in Triton. Otherwise, a response
-        // could be as many times as large as its request has names.
+        // An output that is named several times is still returned once, as in Triton. Otherwise, a small request
+        // could get a huge response by repeating a name.
         if !wanted.contains(&index) {
             wanted.push(index);
         }
@@ -268,13 +268,13 @@ fn batch_axis(signature: &Signature, inputs: &[CheckedInput]) -> (usize, bool) {
     let required = specified().filter(|(spec, _)| !spec.optional);
     let mut lengths = required.map(|(_, input)| input.shape.first().copied());
     let Some(Some(rows)) = lengths.next() else { return (1, false) };
-    // A value that replaces a default applies to the whole run, so the request has to run alone. Names of
-    // prompts are the exception: there is one for each text.
-    let replaced = specified().any(|(spec, input)| {
+    // A value that replaces a default applies to the whole run, so the request has to run alone. The
+    // exception is an input with one string per row, such as the prompt names of a text model.
+    let overrides_default = specified().any(|(spec, input)| {
         let is_column = spec.data_type == DataType::Bytes && spec.shape == [-1] && input.shape == [rows];
         spec.optional && !input.is_absent() && !is_column
     });
-    (rows as usize, lengths.all(|other| other == Some(rows)) && !replaced)
+    (rows as usize, lengths.all(|other| other == Some(rows)) && !overrides_default)
 }
 
 struct InputChecker<'a> {

@@ -73,10 +73,10 @@ impl Classification {
                 _ => 1,
             };
             let per_row = scores.len().checked_div(rows).unwrap_or(0);
-            let kept = per_row.min(*classes);
-            let texts = scores.best(per_row, kept);
+            let top_k = per_row.min(*classes);
+            let texts = scores.best(per_row, top_k);
             output.datatype = "BYTES".to_owned();
-            output.shape = if batched { vec![rows as i64, kept as i64] } else { vec![kept as i64] };
+            output.shape = if batched { vec![rows as i64, top_k as i64] } else { vec![top_k as i64] };
             match raw {
                 Some(raw) => *raw = bytes_elements::join(texts.iter().map(String::as_bytes)).0,
                 None => {
@@ -133,14 +133,14 @@ impl Scores {
         }
     }
 
-    fn best(&self, per_row: usize, kept: usize) -> Vec<String> {
+    fn best(&self, per_row: usize, top_k: usize) -> Vec<String> {
         match self {
-            Self::Integer(values) => best(values, per_row, kept, Ord::cmp, i128::to_string),
+            Self::Integer(values) => best(values, per_row, top_k, Ord::cmp, i128::to_string),
             // Triton also writes six decimals. NaN comes last.
             Self::Real(values) => best(
                 values,
                 per_row,
-                kept,
+                top_k,
                 |left, right| (!left.is_nan()).cmp(&!right.is_nan()).then(left.total_cmp(right)),
                 |value| format!("{value:.6}"),
             ),
@@ -156,22 +156,22 @@ fn widened<T: Copy + Into<i128>>(values: &[T]) -> Vec<i128> {
 fn best<T>(
     values: &[T],
     per_row: usize,
-    kept: usize,
+    top_k: usize,
     order: impl Fn(&T, &T) -> Ordering,
     show: impl Fn(&T) -> String,
 ) -> Vec<String> {
-    if kept == 0 {
+    if top_k == 0 {
         return Vec::new();
     }
-    let mut texts = Vec::with_capacity(values.len() / per_row * kept);
+    let mut texts = Vec::with_capacity(values.len() / per_row * top_k);
     for row in values.chunks_exact(per_row) {
-        let better = |left: &usize, right: &usize| order(&row[*right], &row[*left]).then(left.cmp(right));
+        let best_first = |left: &usize, right: &usize| order(&row[*right], &row[*left]).then(left.cmp(right));
         let mut indices: Vec<usize> = (0..row.len()).collect();
-        if kept < row.len() {
-            indices.select_nth_unstable_by(kept - 1, better);
-            indices.truncate(kept);
+        if top_k < row.len() {
+            indices.select_nth_unstable_by(top_k - 1, best_first);
+            indices.truncate(top_k);
         }
-        indices.sort_unstable_by(better);
+        indices.sort_unstable_by(best_first);
         texts.extend(indices.iter().map(|index| format!("{}:{index}", show(&row[*index]))));
     }
     texts

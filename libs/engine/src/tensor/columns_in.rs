@@ -18,14 +18,14 @@ use super::string_tensor;
 /// Maximum number of elements that a buffer keeps from run to run.
 const KEPT_ELEMENTS_MAX: usize = 1 << 20;
 
-/// Alignment in bytes that all buffers have. The last bits of a sum may depend on it, because the runtime adds
-/// several numbers at once.
+/// Alignment in bytes that all buffers have. ONNX Runtime sums with SIMD instructions, so another alignment
+/// could change the last bits of a result.
 const ALIGNMENT: usize = 16;
 
-/// Numbers like those of pixels that were not scaled. A model may take much larger numbers for sizes.
+/// About as large as unscaled pixel values. Much larger numbers are risky, because a model may use them as sizes.
 const LARGE_NUMBERS: [f32; 4] = [200.0, -300.0, 300.0, -200.0];
 
-/// A row for trials and warming up. Rows with different numbers have different contents.
+/// A row for trials and warming up. The number in each variant seeds the row's contents.
 #[derive(Debug, Clone, Copy)]
 pub enum SyntheticRow {
     /// Small numbers, which most models accept.
@@ -232,7 +232,7 @@ impl InputColumn {
         }
     }
 
-    /// The check has ensured that narrow integers fit, and that half floats are never typed.
+    /// Request validation has ensured that narrow integers are in range, and that FP16 and BF16 are always sent raw.
     fn push_typed(&mut self, contents: &InferTensorContents) {
         let signed = contents.int_contents.iter();
         let unsigned = contents.uint_contents.iter();
@@ -291,12 +291,12 @@ impl InputColumn {
     }
 }
 
-/// The elements where they are; `None` if they are not aligned, or are flags other than 0 and 1.
+/// Views `raw` as elements without copying; `None` if they are not aligned, or are booleans other than 0 and 1.
 fn elements<T: TryFromBytes + Immutable>(raw: &Bytes) -> Option<&[T]> {
     <[T]>::try_ref_from_bytes(raw).ok()
 }
 
-/// Whether the contents can be read in place of `_values`.
+/// Whether `raw` can be read as `[T]` without copying. `_values` only determines `T`.
 fn is_readable_as<T: TryFromBytes + Immutable>(_values: &[T], raw: &Bytes) -> bool {
     raw.as_ptr().align_offset(ALIGNMENT) == 0 && elements::<T>(raw).is_some()
 }

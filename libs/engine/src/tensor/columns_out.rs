@@ -107,7 +107,7 @@ impl OutputColumn {
         Some(Self { data_type: first.data_type, shape, raw, starts, classes: first.classes.clone() })
     }
 
-    /// Returns the raw contents of some rows, which share memory with the whole.
+    /// Returns the raw contents of some rows, without copying them.
     pub(crate) fn raw_rows(&self, rows: &Range<usize>) -> Bytes {
         let per_row = self.shape.iter().skip(1).product::<i64>().max(0) as usize;
         let first = rows.start * per_row;

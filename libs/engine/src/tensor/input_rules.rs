@@ -106,7 +106,7 @@ impl InputRules {
             return Err(InferError::InvalidArgument(crate::error::bounded(error.to_owned())));
         }
         if let Some(rows) = self.rows_to_repeat(signature, &request) {
-            repeat_single_rows(&mut request, rows, |_| true)?;
+            repeat_single_rows(&mut request, rows, |_any_input| true)?;
         }
         named_columns::to_form_of(&mut request, signature)?;
         let with_scores = scores::take(self, signature, &mut request)?;
@@ -115,6 +115,7 @@ impl InputRules {
         if with_scores.is_some() {
             checked.wanted = with_scores;
         }
+        // Cells of a file have no type, so match each to the model's own spelling of its category.
         for (index, known, cells) in cells {
             if let InputData::Raw(raw) = &mut checked.inputs[*index].data {
                 let resolved =
@@ -125,14 +126,15 @@ impl InputRules {
         Ok(checked)
     }
 
-    /// The row count to broadcast to, if a table has both single values and longer columns. Other models get them as
-    /// they are, such as the query of a reranker.
+    /// The row count to broadcast to, if a table has both single values and longer columns. A model that takes no
+    /// table gets single values unrepeated, as a reranker gets its query.
     pub fn rows_to_repeat(&self, signature: &Signature, request: &ModelInferRequest) -> Option<usize> {
         let is_table = self.is_table || self.has_columns && signature.batchable || signature.matrix.is_some();
-        is_table.then(|| rows_with_single(request, |_| true))?
+        is_table.then(|| rows_with_single(request, |_any_input| true))?
     }
 
-    /// The indexes of the inputs with categories whose values are the cells of a file.
+    /// Finds the categorical inputs that were read from the cells of a text file or a workbook. Returns the index of
+    /// each, its known categories, and the kind of file.
     pub(super) fn inputs_with_cells(
         &self,
         signature: &Signature,
@@ -202,7 +204,8 @@ impl InputRules {
             }
         }
         if self.is_table && signature.batchable && !checked.concatenable {
-            // An optional input of a table is a column like the others, and no setting for a whole run.
+            // `check` treats an optional input as a setting for the whole run, which prevents batching. In a table it
+            // is an ordinary column, so allow batching if all columns have the same length.
             let mut lengths = checked.inputs.iter().filter(|it| !it.is_absent()).map(|it| it.shape.first());
             let rows =
                 lengths.next().flatten().filter(|rows| lengths.all(|other| other == Some(*rows))).copied();
@@ -274,10 +277,10 @@ impl InputRules {
             let Some(position) = position else { continue };
             next = position + 1;
             let spec = &signature.inputs[position];
-            let has_its_type = input.datatype == spec.data_type.name();
-            // `remove` hashes its key even if the map is empty.
+            let has_declared_type = input.datatype == spec.data_type.name();
+            // This check saves time, because `remove` hashes its key even if the map is empty.
             let has_parameters = !input.parameters.is_empty();
-            if has_parameters && (has_its_type || self.is_table) {
+            if has_parameters && (has_declared_type || self.is_table) {
                 input.parameters.remove(NULL_PARAMETER);
             }
             if !self.is_table {
@@ -287,7 +290,7 @@ impl InputRules {
                 input.shape.pop();
             }
             let missing = if has_parameters { input.parameters.remove(MISSING_PARAMETER) } else { None };
-            if has_its_type && missing.is_none() || !make_raw(request) {
+            if has_declared_type && missing.is_none() || !make_raw(request) {
                 continue;
             }
             let input = &mut request.inputs[index];
@@ -382,7 +385,7 @@ pub fn positions_parameter(name: &str, positions: &[usize]) -> (String, InferPar
     (name.to_owned(), InferParameter::text(listed.join(",")))
 }
 
-/// Parameters of an input that had nulls. The version that answers decides whether it takes them.
+/// Parameters of an input that had nulls. The version that serves the request decides whether it accepts nulls.
 pub fn null_parameters(missing_strings: &[usize]) -> impl Iterator<Item = (String, InferParameter)> {
     let flag = InferParameter::TRUE;
     let positions = (!missing_strings.is_empty()).then(|| missing_parameter(missing_strings));

@@ -38,8 +38,8 @@ pub const KEEP_LIST_PARAMETER: &str = "as_list";
 /// `values`, `record`, `records`, `columns` or `series:NAME`. MLflow's own server writes each of them differently.
 pub const MLFLOW_FORM_PARAMETER: &str = "mlflow_form";
 
-/// Parameter of an MLflow model's response with the JSON list of its binary inputs, by which the inference log
-/// decodes them as the model got them.
+/// Parameter of an MLflow model's response with the JSON list of its binary inputs. The inference log needs the
+/// list to decode these inputs into the bytes that the model got.
 pub const MLFLOW_BINARY_PARAMETER: &str = "mlflow_binary";
 
 pub fn note_binary_inputs(names: &[String], response: &mut ModelInferResponse) {
@@ -78,8 +78,8 @@ pub fn note_mlflow_form(form: &str, response: &mut ModelInferResponse) {
     response.parameters.insert(MLFLOW_FORM_PARAMETER.to_owned(), InferParameter::text(form));
 }
 
-/// Marks the probabilities of a Python model. Streams wrote them as a list before their classes were known, and
-/// consumers still read that field.
+/// Sets [`KEEP_LIST_PARAMETER`] on the probabilities of a Python model. Earlier releases did not know their classes
+/// and wrote them to streams as one list field, which consumers still read.
 pub fn keep_lists(response: &mut ModelInferResponse) {
     for output in
         response.outputs.iter_mut().filter(|output| output.parameters.contains_key(CLASSES_PARAMETER))
@@ -88,8 +88,8 @@ pub fn keep_lists(response: &mut ModelInferResponse) {
     }
 }
 
-/// Builds the response to a request with its rows of every output that it wants; without `rows`, with the
-/// whole outputs. The response is raw if the request was raw, or if an output has no typed field, because one
+/// Builds the response from the outputs that the request wants. `rows` is the request's part of a batch; `None` takes
+/// all rows. The response is raw if the request was raw, or if an output has no typed field, because one
 /// response must not mix the two kinds.
 pub fn respond(
     signature: &Signature,
@@ -139,7 +139,7 @@ pub fn respond(
         if column.data_type == DataType::Bytes {
             let is_missing = |element: &[u8]| element == MISSING_TEXT;
             if spec.is_none() {
-                // The field may belong to the rows of another request.
+                // Skip an undeclared field that only other requests of the batch have produced.
                 if bytes_elements::slices(&contents).all(is_missing) {
                     continue;
                 }

@@ -28,20 +28,21 @@ pub(super) struct SelfAttention {
 struct Distances {
     /// The numbers from 0 to the last token.
     positions: String,
-    /// The bucket of each distance, and the index of the distance 0 in that list.
+    /// The bucket of each distance, starting with the most negative one.
     buckets: String,
+    /// The index of the distance 0 in `buckets`.
     middle: String,
     bias_by_bucket: String,
 }
 
 impl SelfAttention {
-    /// `tokens` is a list with the number of tokens in a text, which is at most `tokens_max`.
+    /// `tokens` names a tensor whose only element is the number of tokens in a text, which is at most `tokens_max`.
     pub(super) fn new(
         graph: &mut GraphWriter<'_>,
         tokens: &str,
         tokens_max: usize,
         [heads, width]: [usize; 2],
-        knows_distances: bool,
+        has_relative_bias: bool,
     ) -> Result<Self, String> {
         let one = graph.number(1.0);
         let masked = graph.number(MASKED);
@@ -51,7 +52,7 @@ impl SelfAttention {
         let padding = graph.operator("Sub", &[&one, &mask], vec![]);
         let mask_bias = graph.operator("Mul", &[&padding, &masked], vec![]);
         let distances =
-            knows_distances.then(|| Distances::new(graph, tokens, tokens_max as i64)).transpose()?;
+            has_relative_bias.then(|| Distances::new(graph, tokens, tokens_max as i64)).transpose()?;
         let blocks = (tokens_max > UNSPLIT_TOKENS_MAX).then(|| {
             let [zero, unsplit, block, rounding] =
                 [0, UNSPLIT_TOKENS_MAX as i64, BLOCK_TOKENS, BLOCK_TOKENS - 1]
@@ -81,25 +82,25 @@ impl SelfAttention {
         states: &str,
         [query, key, value]: [String; 3],
     ) -> Result<String, String> {
-        // A zero represents the length that the axis has already.
+        // In the shape for `Reshape`, a zero keeps the length of that axis.
         let heads = graph.integers([0, 0, self.heads, self.head_width]);
         let joined = graph.integers([0, 0, self.heads * self.head_width]);
-        let mut in_heads = |layer: &str, axes: [i64; 4]| {
+        let mut project_to_heads = |layer: &str, axes: [i64; 4]| {
             let numbers = graph.dense(states, layer)?;
             let numbers = graph.operator("Reshape", &[&numbers, &heads], vec![]);
             Ok::<String, String>(graph.operator("Transpose", &[&numbers], vec![order(&axes)]))
         };
         // From `[batch, token, head, width]` to `[batch, head, token, width]`. The keys are also transposed.
-        let query = in_heads(&query, [0, 2, 1, 3])?;
-        let key = in_heads(&key, [0, 2, 3, 1])?;
-        let value = in_heads(&value, [0, 2, 1, 3])?;
+        let query = project_to_heads(&query, [0, 2, 1, 3])?;
+        let key = project_to_heads(&key, [0, 2, 3, 1])?;
+        let value = project_to_heads(&value, [0, 2, 1, 3])?;
         let attend = |graph: &mut GraphWriter<'_>, query: &str, bias: &str| {
             let scores = graph.operator("MatMul", &[query, &key], vec![]);
             let scale = graph.number((self.head_width as f32).sqrt());
             let scores = graph.operator("Div", &[&scores, &scale], vec![]);
             let scores = graph.operator("Add", &[&scores, bias], vec![]);
-            let shares = graph.operator("Softmax", &[&scores], vec![axis(-1)]);
-            graph.operator("MatMul", &[&shares, &value], vec![])
+            let attention_weights = graph.operator("Softmax", &[&scores], vec![axis(-1)]);
+            graph.operator("MatMul", &[&attention_weights, &value], vec![])
         };
         let unsplit = |graph: &mut GraphWriter<'_>| attend(graph, &query, &self.unsplit_bias);
         let attended = match &self.blocks {
@@ -146,9 +147,9 @@ fn bias(
         return mask_bias.to_owned();
     };
     let one = graph.integers([1]);
-    let own = graph.operator("Slice", &[positions, start, end], vec![]);
-    let own = graph.operator("Unsqueeze", &[&own, &one], vec![]);
-    let distance = graph.operator("Sub", &[positions, &own], vec![]);
+    let query_positions = graph.operator("Slice", &[positions, start, end], vec![]);
+    let query_positions = graph.operator("Unsqueeze", &[&query_positions, &one], vec![]);
+    let distance = graph.operator("Sub", &[positions, &query_positions], vec![]);
     let index = graph.operator("Add", &[&distance, middle], vec![]);
     let bucket = graph.operator("Gather", &[buckets, &index], vec![]);
     let by_distance = graph.operator("Gather", &[bias_by_bucket, &bucket], vec![]);

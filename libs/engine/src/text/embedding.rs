@@ -26,14 +26,14 @@ impl Embedding {
         } else {
             "the graph has the output sentence_embedding, which is pooled already"
         };
-        let saved = || {
+        let saved_pooling = || {
             let module = folder.modules().iter().find(|module| module.class() == "Pooling")?;
             let config: Map<String, Value> =
                 folder.files.json(&format!("{}/{CONFIG}", module.path)).ok()??;
             Pooling::new(Some(&config), None).ok()
         };
         if let Some(pooling) = &folder.settings.pooling
-            && saved().is_none_or(|saved| Some(saved) != Pooling::named(pooling))
+            && saved_pooling().is_none_or(|saved| Some(saved) != Pooling::named(pooling))
         {
             folder
                 .refuse_if_new(format!("the pooling '{pooling}' (--pooling) cannot be applied: {cause}"))?;
@@ -41,8 +41,8 @@ impl Embedding {
         if folder.settings.normalize.is_some() {
             folder.refuse_if_new(format!("\"normalize\" in starling.json cannot be applied: {cause}"))?;
         }
-        let later = folder.modules().iter().find(|module| module.class() != "Transformer");
-        if let Some(module) = later
+        let module_after_encoder = folder.modules().iter().find(|module| module.class() != "Transformer");
+        if let Some(module) = module_after_encoder
             && folder.graph_gives_scores()
             && folder.has_cross_encoder_pipeline()
         {
@@ -51,7 +51,7 @@ impl Embedding {
                 module.class()
             ))?;
         }
-        Ok(Self { pooling: None, steps: Vec::new(), graph_width, width: truncated(folder, graph_width)? })
+        Ok(Self { pooling: None, steps: Vec::new(), graph_width, width: truncated_width(folder, graph_width)? })
     }
 
     /// Computes embeddings from the hidden states of the tokens. Blocking.
@@ -103,7 +103,7 @@ impl Embedding {
             return Err("\"include_prompt\": false is not supported for a model with prompts".to_owned());
         }
         let pooling = Some(Pooling::new(pooling.as_ref(), settings.pooling.as_deref())?);
-        Ok(Self { pooling, steps, graph_width, width: truncated(folder, vector_width)? })
+        Ok(Self { pooling, steps, graph_width, width: truncated_width(folder, vector_width)? })
     }
 
     /// Dimension of the final embedding.
@@ -130,7 +130,7 @@ impl Embedding {
 }
 
 /// Applies `truncate_dim`. Like sentence-transformers, Starling does not normalize the shorter vector again.
-fn truncated(folder: &ModelFolder<'_>, width: usize) -> Result<usize, String> {
+fn truncated_width(folder: &ModelFolder<'_>, width: usize) -> Result<usize, String> {
     if folder.gives_scores() {
         return Ok(width);
     }

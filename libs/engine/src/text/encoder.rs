@@ -31,7 +31,7 @@ struct Kind {
     has_token_types: bool,
     /// Attention also depends on the distance between two tokens.
     has_relative_bias: bool,
-    /// Layer before the last of a classifier, the function after it, and the last layer.
+    /// The classifier's hidden layer, its activation function, and its output layer.
     classifier: [&'static str; 3],
 }
 
@@ -138,6 +138,7 @@ pub(super) fn write(folder: &ModelFolder<'_>) -> Result<WrittenGraph, String> {
         let axes = [Axis::Any("batch"), Axis::Any("tokens"), Axis::Length(sizes.width as i64)];
         return written(graph.finish(&states, "last_hidden_state", &axes));
     }
+    // The classifier reads the state of the first token.
     let zero = graph.integer(0);
     let first = graph.operator("Gather", &[&states, &zero], vec![axis(1)]);
     let [before_last, function, last] = kind.classifier;
@@ -224,7 +225,8 @@ fn embeddings(
             let zero = graph.integers([0]);
             graph.operator("Slice", &[&table, &zero, tokens, &zero], vec![])
         }
-        // The padding token has a position of its own and is not counted, also where a text spells it out.
+        // As in RoBERTa, the position of a padding token is its id, and the other tokens count up from there. This
+        // also holds for a padding token that is written in the text itself.
         Some(padding) => {
             let padding = graph.integer(padding);
             let token_axis = graph.integer(1);
@@ -280,8 +282,8 @@ fn gelu(graph: &mut GraphWriter<'_>, numbers: &str) -> String {
     let one = graph.number(1.0);
     let root = graph.number(std::f32::consts::SQRT_2);
     let scaled = graph.operator("Div", &[numbers, &root], vec![]);
-    let error = graph.operator("Erf", &[&scaled], vec![]);
-    let share = graph.operator("Add", &[&error, &one], vec![]);
+    let erf = graph.operator("Erf", &[&scaled], vec![]);
+    let share = graph.operator("Add", &[&erf, &one], vec![]);
     let halved = graph.operator("Mul", &[numbers, &half], vec![]);
     graph.operator("Mul", &[&halved, &share], vec![])
 }

@@ -27,7 +27,8 @@ struct FieldList {
 const OFF: &str = "[false]";
 const EMPTY: &str = "[{}, []]";
 
-/// `config.json`, if Starling writes the graph. A folder's own graph contains what the file says about the network.
+/// The fields of `config.json`. They are checked only if Starling writes the ONNX graph, because a graph that comes
+/// with the folder already implements them.
 const MODEL: FieldList = FieldList {
     honoured: "architectures model_type vocab_size pad_token_id max_position_embeddings type_vocab_size hidden_size dim \
         embedding_size num_hidden_layers n_layers num_attention_heads n_heads hidden_act activation layer_norm_eps \
@@ -119,7 +120,7 @@ pub(super) fn check(folder: &ModelFolder<'_>) -> Result<(), String> {
     };
     check_file(PIPELINE_CONFIG, &PIPELINE)?;
     check_file(TRANSFORMER_CONFIG, &TRANSFORMER)?;
-    // An unsupported class is the cause of its unknown fields.
+    // Report an unsupported tokenizer class first, because it would explain any unknown fields.
     TokenizerConfig::read(folder)?.class(folder)?;
     check_file(TOKENIZER_CONFIG, &TOKENIZER)?;
     let entries: Vec<Map<String, Value>> = folder.files.json(MODULES)?.unwrap_or_default();

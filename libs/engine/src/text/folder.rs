@@ -28,7 +28,7 @@ pub(super) struct ModelFolder<'a> {
     pub settings: TextSettings,
     /// `None` if the folder has no `modules.json`.
     pub modules: Option<Vec<Module>>,
-    /// Whether the folder belongs to a registered version, which must load whatever a push would refuse today.
+    /// Whether the folder belongs to a registered version, which must load even if a new push of it would be refused.
     is_registered: bool,
     /// Whether inputs and outputs are chosen as in an earlier release of Starling (commit 4f25d02).
     pub has_legacy_signature: bool,
@@ -60,7 +60,7 @@ impl<'a> ModelFolder<'a> {
         })
     }
 
-    /// Returns the folder without the settings that affect the signature and that release 4f25d02 did not read.
+    /// Returns a copy that gives the legacy signature, by clearing the settings that the earlier release did not read.
     pub(super) fn with_legacy_signature(&self) -> Self {
         let pipeline = PipelineConfig {
             truncate_dim: None,

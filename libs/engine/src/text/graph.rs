@@ -13,6 +13,7 @@ use crate::onnx::onnx_messages::{
 const IR_VERSION: i64 = 8;
 /// Oldest version of the operators that has `LayerNormalization`.
 const OPERATORS_VERSION: i64 = 17;
+// ONNX's codes for element types.
 const FP32: i32 = 1;
 const INT64: i32 = 7;
 const BOOL: i32 = 9;
@@ -102,7 +103,8 @@ impl<'a> GraphWriter<'a> {
         let body = self.subgraph("body", inputs, |graph| {
             vec![graph.operator("Identity", &[&condition], vec![]), step(graph, &index, &value)]
         });
-        self.operator("Loop", &[iterations, "", initial], vec![body])
+        let no_condition = "";
+        self.operator("Loop", &[iterations, no_condition, initial], vec![body])
     }
 
     /// Returns the operators that `write` adds as a subgraph, which can read all values of the graph around it.
@@ -235,7 +237,7 @@ pub(super) fn order(axes: &[i64]) -> AttributeProto {
     AttributeProto { name: "perm".to_owned(), ints: axes.to_vec(), r#type: INTS, ..AttributeProto::default() }
 }
 
-/// An axis other than the first, because protobuf leaves out zeros.
+/// The attribute `axis`. `number` must not be 0, because protobuf would omit that value from the encoding.
 pub(super) fn axis(number: i64) -> AttributeProto {
     AttributeProto { name: "axis".to_owned(), i: number, r#type: INT, ..AttributeProto::default() }
 }

@@ -88,7 +88,7 @@ impl Head {
         Ok(Self { prompts, query, graph_output: index, graph_width, embedding, outputs })
     }
 
-    /// Whether two heads of the same folder make the same outputs of the graph's output.
+    /// Whether two heads of the same folder compute the same outputs from the graph's output.
     pub(super) fn has_outputs_of(&self, other: &Self) -> bool {
         self.outputs == other.outputs && self.embedding.width() == other.embedding.width()
     }
@@ -128,7 +128,8 @@ impl Head {
     }
 }
 
-/// The pipelines of transformers know no prompts, so a classifier has those of its folder only as a cross-encoder.
+/// Returns the model's prompts. A classifier uses those saved in its folder only if it is a cross-encoder, because the
+/// classification pipelines of transformers apply no prompts.
 fn prompts(folder: &ModelFolder<'_>) -> Result<Prompts, String> {
     if folder.gives_scores() && folder.has_legacy_signature {
         return Ok(Prompts::default());
@@ -147,8 +148,12 @@ fn score_outputs(folder: &ModelFolder<'_>, labels: Vec<String>) -> Result<(Query
         let with_logits = saves_logits && activation != Activation::Identity;
         return Ok((query, Outputs::Labels { labels, activation, with_logits }));
     }
-    // Release 4f25d02 decided by config.json alone, and a folder keeps the outputs that it had.
-    let had_relevance = Activation::from_config(&folder.model, 1, None) == Ok(Activation::Identity);
+    // An earlier release (commit 4f25d02) chose the activation from config.json alone. A model that had the output
+    // `relevance` in that release keeps it.
+    let label_count = 1;
+    let task_activation = None;
+    let had_relevance =
+        Activation::from_config(&folder.model, label_count, task_activation) == Ok(Activation::Identity);
     let with_relevance = query != QueryInput::Absent && (activation == Activation::Identity || had_relevance);
     Ok((query, Outputs::Score { activation, with_relevance }))
 }
@@ -191,7 +196,7 @@ impl Outputs {
     }
 }
 
-/// Chooses the graph output that the head reads. Exporters add others.
+/// Chooses the graph output that the head reads. Exported graphs often have further outputs, which are ignored.
 fn graph_output(outputs: &[TensorSpec], classifies: bool) -> Result<GraphOutput, String> {
     let named = |name: &str| outputs.iter().position(|output| output.name == name);
     let only = || (outputs.len() == 1).then_some(0);

@@ -111,6 +111,7 @@ impl TextSession {
         };
         let graph = OnnxSession::from_open_session(session, options.may_be_shared(runtime))?;
         let mut model = TextModel::open(runtime, &folder, graph.declared())?;
+        // Dynamic quantization takes its scale from the whole batch, so texts would affect each other.
         model.shares_runs &= !quantises;
         model.texts_cut = runtime.texts_cut.clone();
         Ok(Self { graph, model: Arc::new(model), rows: Ok(Vec::new()) })
@@ -165,6 +166,7 @@ impl TextSession {
     pub(crate) fn run(&mut self, stop: &RunStop, limits: DeviceLimits) -> Result<RunOutput, RunError> {
         match self.run_within(stop, limits) {
             Err(error) if error.is_out_of_memory() && limits != DeviceLimits::CPU => {
+                // Retry on the same device, with the smaller batches that a CPU gets.
                 self.run_within(stop, DeviceLimits::CPU)
             }
             result => result,
@@ -195,14 +197,15 @@ impl TextSession {
                 }
             }
             if let Some(long) = texts.iter().find(|text| text.ids.len() > UNSPLIT_TOKENS_MAX) {
-                // The runtime frees memory only at the end of a run, and not the block that holds that run's output.
+                // Free the long text's memory with an extra, tiny run. ONNX Runtime frees memory only at the end of a
+                // run, and keeps the block that holds that run's output.
                 let short = TokenizedText {
                     ids: long.ids[..FREEING_RUN_TOKENS].to_vec(),
                     types: Vec::new(),
                     was_truncated: true,
                 };
                 graph.fill(&[Arc::new(feeds::request(&model.feeds, &[&short], model.padding_token))]);
-                // The outputs are complete, so a failure costs only the memory.
+                // The outputs are complete, so a failure only means that the memory is not freed.
                 drop(graph.run_and_free_memory(stop));
             }
         }
@@ -218,7 +221,7 @@ impl TextSession {
 }
 
 /// Opens the head that the folder describes, unless the version has to keep the signature that release 4f25d02 gave it.
-/// Also returns whether that release made other outputs of the graph's output.
+/// Also returns whether the head's predictions can differ from those of that release.
 fn open_head(
     runtime: &EngineContext,
     folder: &ModelFolder<'_>,
@@ -286,7 +289,7 @@ impl TextModel {
         })
     }
 
-    /// Divides a request into its texts. A single query, or name of a prompt, is for all of them.
+    /// Divides a request into its texts. A single query or prompt name applies to all of them.
     fn rows(&self, request: &CheckedRequest) -> Result<Vec<TextRow>, String> {
         let input_elements = |name: &str| {
             let index = self.declared.inputs.iter().position(|input| input.name == name)?;

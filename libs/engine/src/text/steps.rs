@@ -32,7 +32,8 @@ pub(super) enum LaterModule {
     Normalise,
 }
 
-/// Refuses modules that are not known here, because vectors without them would be wrong.
+/// Lists the modules after the graph, of which the pooling must be first. Refuses unknown modules, because skipping
+/// them would give wrong vectors.
 pub(super) fn parts(modules: &[Module]) -> Result<Vec<LaterModule>, String> {
     let mut parts = Vec::new();
     for module in modules {
@@ -104,7 +105,7 @@ fn normalise(mut vector: Vec<f32>) -> Vec<f32> {
 
 /// A dense layer, which is small compared with the graph.
 pub(super) struct Dense {
-    /// One row for each number of the result.
+    /// A row-major matrix with one row of `width` input weights for each output dimension.
     weight: Vec<f32>,
     bias: Vec<f32>,
     width: usize,

@@ -19,9 +19,9 @@ const TOKENS_MAX_DEFAULT: usize = 512;
 const TOKENS_MAX_LEAST: usize = 8;
 /// No model reads this many tokens. Files use larger numbers to say that there is no limit.
 const NO_LIMIT: f64 = 1e6;
-/// Number of bytes that are tokenized first of a long text, for each token that is needed. Few texts need more.
+/// Only a part of a long text is tokenized: at first this many bytes for each needed token. Few texts need more.
 const BYTES_PER_TOKEN: usize = 8;
-/// Factor by which more is tokenized while the tokens are too few.
+/// Factor by which that part grows each time it gives too few tokens.
 const GROWTH: usize = 4;
 /// Tokens that are read beyond the limit, because those of a word that was cut in two can be wrong.
 const SPARE_TOKENS: usize = 128;
@@ -38,7 +38,7 @@ pub(super) struct TextTokenizer {
     /// Maximum number of tokens of a text, with its special tokens.
     tokens_max: usize,
     truncation: TruncationDirection,
-    /// White space around a text does not count.
+    /// Whether white space around a text is removed.
     strips: bool,
     lower_case: bool,
     has_token_types: bool,
@@ -70,23 +70,23 @@ impl TextTokenizer {
         let model = &folder.model;
         let version = folder.sentence_transformers_version();
         let lower_case = saved.do_lower_case.unwrap_or(false);
-        let lowers_first = version < UNPREPARED_EMBEDDINGS_SINCE;
-        let loaded = tokenizer_files::load(folder, lower_case && !lowers_first)?;
+        let lowers_before_tokenizing = version < UNPREPARED_EMBEDDINGS_SINCE;
+        let loaded = tokenizer_files::load(folder, lower_case && !lowers_before_tokenizing)?;
         let strips = if folder.gives_scores() {
             reads_pairs && version < UNPREPARED_PAIRS_SINCE
         } else {
             version < UNPREPARED_EMBEDDINGS_SINCE
         };
         let positions = model.positions();
-        let table = if folder.files.graph.is_none() || model.has_position_table() { positions } else { None };
-        let tokens_max = match (folder.settings.max_tokens, table.unwrap_or(POSITIONS_MAX)) {
+        let position_table_size = if folder.files.graph.is_none() || model.has_position_table() { positions } else { None };
+        let tokens_max = match (folder.settings.max_tokens, position_table_size.unwrap_or(POSITIONS_MAX)) {
             (Some(wanted), most) if (TOKENS_MAX_LEAST..=most).contains(&wanted) => wanted,
             (Some(wanted), most) => {
                 return Err(format!(
                     "max_tokens (--max-tokens) is {wanted}, and this model allows {TOKENS_MAX_LEAST} to {most}"
                 ));
             }
-            (None, _) => saved_limit(saved.max_seq_length, loaded.model_max_length, positions, table)?,
+            (None, _) => saved_limit(saved.max_seq_length, loaded.model_max_length, positions, position_table_size)?,
         };
         let has_token_types = loaded.gives_token_types && model.type_vocab_size != Some(1);
 
@@ -103,7 +103,7 @@ impl TextTokenizer {
             tokens_max,
             truncation: loaded.truncation,
             strips,
-            lower_case: lower_case && lowers_first,
+            lower_case: lower_case && lowers_before_tokenizing,
             has_token_types,
             is_corrected,
         })
@@ -132,8 +132,8 @@ impl TextTokenizer {
         let (mut first, mut is_fully_encoded) = self.encode(first_text, max_length)?;
         let mut second = None;
         if let Some(text) = second_text {
-            // If both texts are truncated, the longer one keeps the odd token, so it must be known which one
-            // that is.
+            // If both texts are truncated, they split the limit, and with an odd limit the longer text gets the extra
+            // token. So encode enough of both to know which is longer.
             let (encoding, is_second_fully_encoded) = self.encode(text, max_length.max(first.len()))?;
             if !is_fully_encoded && encoding.len() >= first.len() {
                 (first, is_fully_encoded) = self.encode(first_text, usize::MAX)?;
@@ -150,17 +150,18 @@ impl TextTokenizer {
         // with each chunk of the other.
         let cut_off = |text: &mut Encoding| !text.take_overflowing().is_empty();
         let was_truncated = cut_off(&mut first) | second.as_mut().is_some_and(cut_off) | !is_fully_encoded;
-        // Tokenizing a pair in one call does this, and some post-processors rely on it.
+        // The library sets these types when it tokenizes a pair in one call, and some post-processors rely on them.
         if let Some(second) = &mut second {
             second.set_type_ids(vec![1; second.len()]);
         }
-        let joined = self.tokenizer.post_process(first, second, true)?;
+        let add_special_tokens = true;
+        let joined = self.tokenizer.post_process(first, second, add_special_tokens)?;
         let types = if self.has_token_types { joined.get_type_ids().to_vec() } else { Vec::new() };
         Ok(TokenizedText { ids: joined.get_ids().to_vec(), types, was_truncated })
     }
 
-    /// Tokenizes enough of a text to know the `needed` tokens at the end that is kept. Also returns whether that was
-    /// the whole text.
+    /// Tokenizes enough of a text to get its first `needed` tokens, or its last ones if it is truncated on the left.
+    /// Also returns whether the whole text was tokenized.
     fn encode(&self, text: &str, needed: usize) -> tokenizers::Result<(Encoding, bool)> {
         let needed = needed.saturating_add(SPARE_TOKENS);
         let bytes_max = TEXT_BYTES_MAX.max(self.tokens_max * BYTES_PER_TOKEN * GROWTH);
@@ -172,7 +173,8 @@ impl TextTokenizer {
                     &text[text.floor_char_boundary(text.len().saturating_sub(bytes))..]
                 }
             };
-            let encoding = self.tokenizer.encode_fast(part, false)?;
+            let add_special_tokens = false;
+            let encoding = self.tokenizer.encode_fast(part, add_special_tokens)?;
             let is_fully_encoded = part.len() == text.len();
             if is_fully_encoded || encoding.len() >= needed || bytes >= bytes_max {
                 return Ok((encoding, is_fully_encoded));
@@ -182,18 +184,18 @@ impl TextTokenizer {
     }
 }
 
-/// The limit that the files of a folder set. `max_seq_length` wins over the others, up to the end of the model's
-/// `table` of positions, if it has one.
+/// The limit that the files of a folder set. `max_seq_length` wins over the others, up to the size of the model's
+/// table of position embeddings, if it has one.
 fn saved_limit(
     max_seq_length: Option<f64>,
     model_max_length: Option<f64>,
     positions: Option<usize>,
-    table: Option<usize>,
+    position_table_size: Option<usize>,
 ) -> Result<usize, String> {
     let as_limit =
         |number: Option<f64>| number.filter(|number| *number < NO_LIMIT).map(|number| number as usize);
     let limits = match as_limit(max_seq_length) {
-        Some(limit) => [Some(limit), table],
+        Some(limit) => [Some(limit), position_table_size],
         None => [as_limit(model_max_length), positions],
     };
     match limits.into_iter().flatten().min() {

@@ -33,7 +33,8 @@ pub(super) struct Stages {
     pub template: Option<TokenTemplate>,
 }
 
-/// Special tokens are named by their fields in `tokenizer_config.json`.
+/// Where special tokens go around the texts `A` and `B`. The two strings of a variant, `first` and `last`, name fields
+/// of `tokenizer_config.json`, such as `cls_token` and `sep_token`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum TokenTemplate {
     /// `first A last B last`, where the second text has the token type 1.
@@ -126,7 +127,7 @@ impl TokenizerClass {
                 stages.normalizer[option] = configured[option].clone();
             }
         }
-        // Version 4.48 extended this from the byte-level classes to all.
+        // Before transformers 4.48, the generic classes did not apply `add_prefix_space`.
         if stages.pre_tokenizer["type"] == "ByteLevel" && (self != Self::Generic || version >= (4, 48)) {
             stages.pre_tokenizer["add_prefix_space"] =
                 config.flag("add_prefix_space").unwrap_or(false).into();

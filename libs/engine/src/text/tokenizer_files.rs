@@ -1,4 +1,4 @@
-//! Builds a tokenizer from the files of a folder, as the version of transformers that belongs to the folder does.
+//! Builds a tokenizer from the files of a folder, as the version of transformers that saved the folder would.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +18,8 @@ use crate::bundle::{ADDED_TOKENS, SPECIAL_TOKENS, TOKENIZER, TOKENIZER_CONFIG, V
 
 const SPECIAL_TOKEN_FIELDS: [&str; 7] =
     ["bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token"];
-/// Minimum share of the model's vocabulary that its tokenizer must have, unless only the padding of the vocabulary
-/// size is missing.
+/// Minimum share of the model's vocabulary that its tokenizer must have. It may always lack up to
+/// [`VOCABULARY_ROUNDING_MAX`] tokens, because models round their vocabulary size up.
 const VOCABULARY_PART_MIN: f64 = 0.9;
 const VOCABULARY_ROUNDING_MAX: usize = 128;
 /// BERT has `[CLS]`, `[SEP]`, `[PAD]`, `[UNK]` and `[MASK]`.
@@ -43,7 +43,7 @@ pub(super) struct LoadedTokenizer {
 impl TokenizerConfig {
     pub(super) fn read(folder: &ModelFolder<'_>) -> Result<Self, String> {
         let mut fields: Map<String, Value> = folder.files.json(TOKENIZER_CONFIG)?.unwrap_or_default();
-        // This field replaced the two files for special and added tokens.
+        // Older folders lack this field, and keep their special and added tokens in two separate files.
         if !fields.contains_key("added_tokens_decoder") {
             fields.extend(folder.files.json::<Map<String, Value>>(SPECIAL_TOKENS)?.unwrap_or_default());
             let added: BTreeMap<String, u32> = folder.files.json(ADDED_TOKENS)?.unwrap_or_default();
@@ -169,7 +169,7 @@ pub(super) fn load(folder: &ModelFolder<'_>, lower_case: bool) -> Result<LoadedT
         Some(names) => names.iter().any(|name| name == "token_type_ids"),
         None => class.gives_token_types(version),
     };
-    // A vocabulary file was always read with the defaults of BERT.
+    // Release 4f25d02 read every word list with the defaults of BERT, so other settings now give different tokens.
     let is_plain_bert = class != TokenizerClass::MpNet
         && !lower_case
         && !tokenizer.get_encode_special_tokens()
@@ -213,14 +213,15 @@ fn configure(
     tokenizer.with_truncation(None)?;
     tokenizer.with_padding(None);
     let fingerprint = |tokenizer: &Tokenizer| {
+        // An empty pair shows which special tokens are put around texts.
         let frame = tokenizer.encode_fast(("", ""), true).ok().map(|pair| pair.get_ids().to_vec());
         (frame, tokenizer.get_added_tokens_decoder(), tokenizer.get_encode_special_tokens())
     };
     let before = fingerprint(tokenizer);
     let stages_differ = stages.normalizer != saved.normalizer || stages.pre_tokenizer != saved.pre_tokenizer;
     if stages_differ {
-        tokenizer.with_normalizer(stage::<Option<NormalizerWrapper>>(&stages.normalizer)?)?;
-        tokenizer.with_pre_tokenizer(stage::<Option<PreTokenizerWrapper>>(&stages.pre_tokenizer)?);
+        tokenizer.with_normalizer(parse_stage::<Option<NormalizerWrapper>>(&stages.normalizer)?)?;
+        tokenizer.with_pre_tokenizer(parse_stage::<Option<PreTokenizerWrapper>>(&stages.pre_tokenizer)?);
     }
     add_tokens(tokenizer, config, class)?;
     tokenizer.set_encode_special_tokens(config.flag("split_special_tokens").unwrap_or(false));
@@ -230,15 +231,15 @@ fn configure(
                 tokenizer.with_post_processor(Some(processor));
             }
             Err(error) if tokenizer.get_post_processor().is_none() => return Err(error),
-            // The file knows the tokens that the configuration leaves out.
+            // The configuration lacks a special token, so keep the post-processor from tokenizer.json.
             Err(_) => {}
         }
     }
     Ok(stages_differ || before != fingerprint(tokenizer))
 }
 
-/// Some stages can only be read from text.
-fn stage<T: DeserializeOwned>(json: &Value) -> serde_json::Result<T> {
+/// Goes through a JSON string, because some stages cannot be deserialized from a `Value`.
+fn parse_stage<T: DeserializeOwned>(json: &Value) -> serde_json::Result<T> {
     serde_json::from_str(&json.to_string())
 }
 
@@ -308,7 +309,7 @@ fn post_processor(
                 parts.into_iter().flatten().collect::<Vec<_>>()
             };
             let pair = [framed("A", 0), framed("B", 1)].concat();
-            stage(&json!({
+            parse_stage(&json!({
                 "type": "TemplateProcessing", "single": framed("A", 0), "pair": pair, "special_tokens": special_tokens,
             }))?
         }

@@ -38,7 +38,7 @@ pub(crate) struct Converted {
     pub invalid: Vec<(usize, String)>,
 }
 
-/// `to` must be [`plain`]. A time without a zone counts as UTC.
+/// `to` must be a type as [`plain`] normalizes it. A time without a zone counts as UTC.
 pub(crate) fn convert(values: &ArrayRef, to: &DataType) -> Result<Converted, LossyConversion> {
     if values.logical_null_count() == values.len() {
         return Ok(Converted { values: new_null_array(to, values.len()), invalid: Vec::new() });
@@ -121,7 +121,7 @@ fn cast_exactly(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, LossyConve
     }
     let restored = cast_scalars(&converted, from)?;
     let is_equal = if from.is_floating() {
-        // Arrow distinguishes -0 from 0, and one NaN from another.
+        // Compare by hand, because Arrow would distinguish -0 from 0, and one NaN from another.
         let one = cast(values, &DataType::Float64)?;
         let other = cast(&restored, &DataType::Float64)?;
         let mut pairs = one.as_primitive::<Float64Type>().iter().zip(other.as_primitive::<Float64Type>());
@@ -137,14 +137,14 @@ fn cast_exactly(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, LossyConve
 fn cast_scalars(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, LossyConversion> {
     let from = values.data_type();
     if from.is_floating() && to.is_decimal() || from.is_decimal() && to.is_floating() {
-        // Arithmetic would turn 19.99 into 19.989999999999997952.
+        // Convert through text, because arithmetic would turn 19.99 into 19.989999999999997952.
         return convert_all(&cast(values, &DataType::Utf8)?, to);
     }
     let in_utc = change_zone(values, &without_zone(from))?;
     change_zone(&cast(&in_utc, &without_zone(to))?, to)
 }
 
-/// Keeps the count since 1970. Arrow would read a time without a zone as a local time.
+/// Changes the time zone and keeps the Unix timestamp. A direct cast would read a time without a zone as a local time.
 fn change_zone(values: &ArrayRef, to: &DataType) -> Result<ArrayRef, LossyConversion> {
     if values.data_type() == to {
         return Ok(Arc::clone(values));

@@ -1,4 +1,5 @@
-//! Parses strings as the values of a column. A valid value that the column cannot hold refuses the entire column.
+//! Parses strings as the values of a column. An unparsable string becomes null and is reported. A valid value that the
+//! type cannot hold, such as `1.5` for integers, fails the conversion of the entire column.
 
 use std::sync::Arc;
 
@@ -113,7 +114,8 @@ fn float(text: &str) -> Parsed<f64> {
     Ok(Some(value))
 }
 
-/// `0.1` fits FP32, because that is how the nearest FP32 is printed.
+/// Parses a value for an FP32 column. A fraction is rounded to the nearest FP32 if that prints as the same number, as
+/// with `0.1`. Other values stay as they are, so that the later cast detects any loss.
 fn single_float(text: &str) -> Parsed<f64> {
     Ok(float(text)?.map(|value| {
         let nearest = value as f32;

@@ -35,7 +35,8 @@ pub fn configure(databases: BTreeMap<String, PathBuf>) {
     let _ = KNOWN.set(databases);
 }
 
-/// Address of a table, `db://NAME/TABLE`, of its rows with one value, `db://NAME/TABLE/COLUMN=VALUE`, or of a database whose rows a query selects, `db://NAME`.
+/// Address of a table, `db://NAME/TABLE`, of a partition, `db://NAME/TABLE/COLUMN=VALUE`, or of a database
+/// whose rows a query selects, `db://NAME`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DatabaseAddress {
     name: String,
@@ -48,9 +49,9 @@ pub(crate) struct DatabaseAddress {
 
 pub(crate) struct TableColumns {
     pub schema: SchemaRef,
-    /// Whether the output follows the types. SQLite's driver only guesses them from the first rows.
+    /// Whether the types in `schema` are reliable. SQLite's driver only guesses them from the first rows.
     pub has_types: bool,
-    /// The values that a column stores unchanged, for the columns in which the server would round or shift others.
+    /// For each column in which the server may silently round or shift values, the values that it stores unchanged.
     pub exact_types: BTreeMap<String, ExactType>,
 }
 
@@ -75,7 +76,7 @@ impl DatabaseAddress {
                 "a table's options are ?vector=COLUMN and ?halfvec=COLUMN",
             )));
         };
-        let (table, partition) = Partition::at_end_of(table, |_| true);
+        let (table, partition) = Partition::at_end_of(table, |_any_column| true);
         let is_valid = |text: &str, marks: &str| {
             !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || marks.contains(it))
         };
@@ -174,6 +175,7 @@ impl DatabaseAddress {
             // `scores`.
             None => format!("SELECT * FROM {}", self.table),
         };
+        // SQLite's driver fails if it has guessed a type wrongly. Then retry with one leading row that shows the types.
         match self.copy(&mut session, &query, 0, path) {
             Err(error) if session.vendor == Vendor::Sqlite => match self.with_types(&mut session, &query) {
                 Ok(query) => self.copy(&mut session, &query, 1, path),
@@ -204,7 +206,7 @@ impl DatabaseAddress {
         ))
     }
 
-    /// Returns the types in which the rows were written, or `None` if they need others.
+    /// Returns the types in which the rows were written, or `None` if the copy must be repeated with other types.
     fn try_to_copy(
         &self,
         session: &mut DbSession,
@@ -234,8 +236,8 @@ impl DatabaseAddress {
         Ok((long_numbers.widen(&plain) == schema).then(|| Arc::clone(&schema)))
     }
 
-    /// Adds a first row to the query that shows the type of each column. Otherwise SQLite's driver takes the
-    /// types of the first 1,024 rows for those of all.
+    /// Adds a first row to the query that shows the type of each column. Otherwise SQLite's driver infers the
+    /// types from the first 1,024 rows alone.
     fn with_types(&self, session: &mut DbSession, query: &str) -> Result<String, RowsError> {
         let query = sql::without_end(query);
         let schema = {
@@ -318,7 +320,7 @@ impl DatabaseAddress {
         Ok(Some(TableColumns { schema: postgresql::plain_schema(&schema), has_types, exact_types }))
     }
 
-    /// The schema from PostgreSQL's driver has no precisions.
+    /// Reads the column types from PostgreSQL's catalog, because the driver's schema has no precisions.
     fn exact_types(&self, session: &mut DbSession) -> Result<BTreeMap<String, ExactType>, RowsError> {
         let cents = self.cents(session);
         let query = format!(
@@ -361,7 +363,7 @@ impl DatabaseAddress {
         Ok(rows.iter().any(|rows| rows.num_rows() > 0))
     }
 
-    /// SQLite would treat an unknown name in a condition as a string literal.
+    /// Fails unless the table has these columns. SQLite would treat an unknown name in a condition as a string literal.
     fn require_columns<'a>(
         &self,
         session: &DbSession,

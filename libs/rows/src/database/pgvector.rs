@@ -87,7 +87,7 @@ impl DatabaseAddress {
         );
         let column = |row: Vec<String>| {
             let [name, kind, sql_type, dimensions] = <[String; 4]>::try_from(row).ok()?;
-            // The modifier is -1 if the column has no fixed length.
+            // `atttypmod` is -1 if the column has no fixed length. That is no `usize`, so `dimensions` becomes `None`.
             Some(VectorColumn {
                 name,
                 kind: VectorType::named(&kind)?,
@@ -200,7 +200,7 @@ impl VectorColumn {
         format!("CAST({} AS {}{dimensions})", sql::quoted(&self.name), self.sql_type)
     }
 
-    /// Finds a vector that PostgreSQL would refuse, so that the run does not have to score all rows first.
+    /// Finds a vector that PostgreSQL would refuse, so that the run fails early instead of at its commit.
     pub(super) fn check(&self, rows: &RecordBatch) -> Result<(), String> {
         let lists = rows.column_by_name(&self.name).filter(|lists| is_list_of_numbers(lists.data_type()));
         let Some(lists) = lists else { return Ok(()) };

@@ -41,7 +41,8 @@ pub(super) fn is_money(field: &Field) -> bool {
 
 /// The driver returns NUMERIC as text, because it may have more digits than any number type here.
 fn is_numeric(field: &Field) -> bool {
-    // A domain has its own name here. The other types with this key are binary.
+    // The key's value is not checked, because a domain over NUMERIC has its own type name. All other types with this
+    // key are returned as binary.
     field.data_type().is_string() && field.metadata().contains_key("ADBC:postgresql:typname")
 }
 
@@ -58,12 +59,13 @@ pub(super) fn plain_schema(schema: &Schema) -> SchemaRef {
     Arc::new(Schema::new(schema.fields().iter().map(plain).collect::<Vec<_>>()))
 }
 
-/// Finds the NUMERIC columns that a float would round. Those of integers, such as identifiers, can be decimals.
+/// Finds the NUMERIC columns that a float would round. A column with only integers, such as identifiers, can be read
+/// as a decimal instead.
 #[derive(Default)]
 pub(super) struct LongNumbers {
     /// Indexes of the columns that have any number whose digits a float would change.
     rounded: HashSet<usize>,
-    /// Indexes of the columns that have such an integer.
+    /// Indexes of the columns that have an integer whose magnitude is above 2^53.
     long: HashSet<usize>,
     /// Indexes of the columns that have a fraction, or too many digits for a decimal.
     other: HashSet<usize>,
@@ -132,8 +134,8 @@ fn plain_type(field: &Field) -> DataType {
     }
 }
 
-/// The values that a column stores unchanged, if PostgreSQL would round or shift others without an error.
-/// `sql_type` is as `format_type` writes it.
+/// For a type in which PostgreSQL silently rounds or shifts values, describes the values that it stores unchanged.
+/// `sql_type` is as `format_type` writes it, such as `numeric(10,2)` or `timestamp(3) with time zone`.
 pub(super) fn exact_type(sql_type: &str, cents: i64) -> Option<ExactType> {
     const MONEY_DIGITS: i32 = 19;
     let mut parts = sql_type.split(['(', ',', ')', ' ']);

@@ -34,14 +34,14 @@ impl DatabaseAddress {
         let mut session = self.connect()?;
         let vectors = self.vector_columns(&mut session)?;
         self.check_vector_types(&vectors, &schema)?;
-        let known = self.schema(&session, &self.table).ok();
-        if let Some(known) = &known {
+        let table_schema = self.schema(&session, &self.table).ok();
+        if let Some(table_schema) = &table_schema {
             let names = schema.fields().iter().map(|field| field.name().as_str());
-            self.require_columns(&session, known, names.chain(self.partition.columns()))?;
+            self.require_columns(&session, table_schema, names.chain(self.partition.columns()))?;
         }
-        // SQLite keeps a fraction in any column.
-        let rounding = match known {
-            Some(known) if session.vendor != Vendor::Sqlite => known,
+        // The columns to check for rounding. SQLite needs no check, because even its integer columns keep fractions.
+        let rounding_schema = match table_schema {
+            Some(table_schema) if session.vendor != Vendor::Sqlite => table_schema,
             _ => Schema::empty(),
         };
         // The driver would report an error in the rows as its own, so the rows end early and the reason is kept here.
@@ -49,7 +49,7 @@ impl DatabaseAddress {
         let reported = Arc::clone(&bad_value);
         let rows = rows.take_while(move |rows| {
             let checked = vectors.iter().try_for_each(|column| column.check(rows));
-            let problem = checked.err().or_else(|| rounded_column(&rounding, rows));
+            let problem = checked.err().or_else(|| rounded_column(&rounding_schema, rows));
             problem.map(|reason| reported.set(reason)).is_none()
         });
         let is_nested = |field: &FieldRef| field.data_type().is_nested();
@@ -230,17 +230,17 @@ impl DatabaseAddress {
         self.require_no_rows(session, existing)?;
         let table = session.name(&self.table);
         // The schema is looked up before the transaction, because a statement that fails would end it.
-        let known = self.schema(session, &self.table).ok();
+        let table_schema = self.schema(session, &self.table).ok();
         let parts: Vec<String> = parts.iter().map(|part| self.sibling(session, &staged(run, part))).collect();
         let mut vectors = self.vector_columns(session)?;
-        if known.is_none() {
+        if table_schema.is_none() {
             self.set_dimensions(session, &mut vectors, &parts)?;
         }
         let runs = session.name(&self.sibling(session, RUNS));
         let mut statements = vec![format!("INSERT INTO {runs} VALUES ('{}', {})", run.job, run.number)];
-        if known.is_some() && existing == Some(IfExists::Replace) {
+        if table_schema.is_some() && existing == Some(IfExists::Replace) {
             if session.vendor == Vendor::PostgreSql {
-                // Otherwise neither of two replacements would delete the rows of the other.
+                // Without the lock, two concurrent runs that replace the same rows would both leave theirs behind.
                 statements.push(format!("LOCK TABLE {table} IN SHARE ROW EXCLUSIVE MODE"));
             }
             statements.push(format!("DELETE FROM {table}{}", self.where_clause(session)));
@@ -248,7 +248,7 @@ impl DatabaseAddress {
         for (index, part) in parts.iter().enumerate() {
             let columns = self.schema(session, part)?;
             let from = session.name(part);
-            let table_field = |name: &str| known.as_ref().and_then(|known| known.field_with_name(name).ok());
+            let table_field = |name: &str| table_schema.as_ref().and_then(|it| it.field_with_name(name).ok());
             let value = |field: &FieldRef| match vectors.iter().find(|column| column.name == *field.name()) {
                 Some(column) => column.value(),
                 None => postgresql::value(field, table_field(field.name())),
@@ -257,7 +257,7 @@ impl DatabaseAddress {
                 columns.fields().iter().map(|field| (sql::quoted(field.name()), value(field))).unzip();
             let named = values.iter().zip(&names).map(|(value, name)| format!("{value} AS {name}"));
             let mut selected = if vectors.is_empty() { vec!["*".to_owned()] } else { named.collect() };
-            // The rows get exactly the value by which later runs look them up.
+            // Take the partition columns' values from the address, because later runs look the rows up by these.
             for (name, value) in &self.partition.0 {
                 let value = literal(value.as_deref().unwrap_or_default());
                 match columns.index_of(name) {
@@ -269,7 +269,7 @@ impl DatabaseAddress {
                     }
                 }
             }
-            if index == 0 && known.is_none() {
+            if index == 0 && table_schema.is_none() {
                 let selected = selected.join(", ");
                 statements.push(format!("CREATE TABLE {table} AS SELECT {selected} FROM {from} WHERE 1 = 0"));
             }
@@ -298,9 +298,9 @@ impl DatabaseAddress {
     /// Deletes the bad rows that the run replaces, and adds those of the staged `parts`.
     fn bad_rows_statements(&self, session: &DbSession, target: &SinkTarget, parts: &[String]) -> Vec<String> {
         let table = format!("{}_bad_rows", self.table);
-        let known = self.schema(session, &table).ok();
+        let table_schema = self.schema(session, &table).ok();
         let table = session.name(&table);
-        let has_column = |name: &str| known.as_ref().is_some_and(|it| it.index_of(name).is_ok());
+        let has_column = |name: &str| table_schema.as_ref().is_some_and(|it| it.index_of(name).is_ok());
         let column = sql::quoted(PARTITION);
         let segments = Vec::from_iter(
             self.partition
@@ -309,10 +309,10 @@ impl DatabaseAddress {
                 .map(|(name, value)| format!("{name}={}", value.as_deref().unwrap_or_default())),
         );
         let mut statements = Vec::new();
-        // A table of the user may have the same name.
+        // Check the columns before deleting, because an unrelated table of the user may have the same name.
         if target.existing == Some(IfExists::Replace) && has_column("place") && has_column("reason") {
             let path = format!("('/' || {column} || '/')");
-            // LIKE would treat `_` as a wildcard.
+            // Test for a substring with REPLACE, because LIKE would treat `_` as a wildcard.
             let contains = |segment: &String| {
                 format!("REPLACE({path}, {}, '') <> {path}", literal(&format!("/{segment}/")))
             };
@@ -323,7 +323,7 @@ impl DatabaseAddress {
                 statements.push(format!("DELETE FROM {table} WHERE {condition}"));
             }
         }
-        let selected = if has_column(PARTITION) || known.is_none() && !target.has_plain_bad_rows() {
+        let selected = if has_column(PARTITION) || table_schema.is_none() && !target.has_plain_bad_rows() {
             format!("*, CAST({} AS TEXT) AS {column}", literal(&segments.join("/")))
         } else {
             "*".to_owned()
@@ -331,7 +331,7 @@ impl DatabaseAddress {
         let staged = parts.iter().map(|part| bad_rows_of(part)).filter(|it| self.has_table(session, it));
         for (index, from) in staged.enumerate() {
             let query = format!("SELECT {selected} FROM {}", session.name(&from));
-            if index == 0 && known.is_none() {
+            if index == 0 && table_schema.is_none() {
                 statements.push(format!("CREATE TABLE {table} AS {query} WHERE 1 = 0"));
             }
             statements.push(format!("INSERT INTO {table} {query}"));

@@ -59,7 +59,7 @@ pub(super) fn facts<'a>(files: impl Iterator<Item = Option<&'a [u8]>>) -> Result
     object(FACTS.into_iter().zip([formats].into_iter().chain(numbers)), None)
 }
 
-/// `original` is the column whose missing rows stay missing.
+/// Builds a struct column from the fields. It is null in the rows where `original` is null.
 fn object<'a>(
     fields: impl IntoIterator<Item = (&'a str, ArrayRef)>,
     original: Option<&ArrayRef>,

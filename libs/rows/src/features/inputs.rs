@@ -35,7 +35,8 @@ pub struct TableInputs {
 
 /// Consecutive rows of the sample.
 struct Part {
-    /// The random number of each row. A row stays in the sample while its number is at most the limit.
+    /// The random number of each row. A row stays in the sample while its number is at most a limit, which [`read`]
+    /// halves whenever the sample grows too large.
     sampling_keys: Vec<u64>,
     columns: Vec<(String, ArrayRef)>,
 }
@@ -76,10 +77,10 @@ pub async fn read(
         }
     }
     let mut sources = BTreeMap::new();
-    let mut tables = Vec::new();
+    let mut multi_column_inputs = Vec::new();
     for (input, feed) in inputs.iter().zip(&mapping.feeds) {
         if let InputColumns::Columns(columns) = feed {
-            tables.push(input.name.as_str());
+            multi_column_inputs.push(input.name.as_str());
             sources.extend(
                 (1..).zip(columns).map(|(index, name)| (format!("{}[{index}]", input.name), name.clone())),
             );
@@ -92,7 +93,7 @@ pub async fn read(
     let known = inputs.iter().filter(|input| input.categories.is_some()).map(|input| input.name.clone());
     let categorical = declared.categorical.iter().cloned().chain(known).collect();
     let kinds =
-        survey.kinds(&DeclaredColumns { categorical, embeddings: declared.embeddings.clone() }, &tables)?;
+        survey.kinds(&DeclaredColumns { categorical, embeddings: declared.embeddings.clone() }, &multi_column_inputs)?;
     columns().try_for_each(|(name, column)| features.add(name, column, kinds.get(name)))?;
     features.finish_baseline();
     Ok(TableInputs { features, rows: rows as u64, sources })
@@ -114,7 +115,8 @@ fn convert(
             return Ok(Vec::new());
         }
         let batch: RecordBatch = filter_record_batch(&all, &BooleanArray::from(is_kept.clone()))?;
-        match to_tensors::convert(&batch, inputs, feeds, &mut 0)? {
+        let mut missing_count = 0;
+        match to_tensors::convert(&batch, inputs, feeds, &mut missing_count)? {
             Ok(values) => {
                 return parts(
                     &values,
@@ -176,7 +178,7 @@ fn parts(
     Ok(parts)
 }
 
-/// An empty string counts as a missing one. The copy also frees the batch that the tensor came from.
+/// Copies a tensor, and replaces missing strings with empty ones. The copy lets the tensor's source batch be freed.
 fn as_logged(tensor: Tensor) -> Tensor {
     if tensor.element != Element::Bytes {
         return Tensor { raw: Bytes::copy_from_slice(&tensor.raw), ..tensor };

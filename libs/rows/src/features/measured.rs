@@ -16,12 +16,13 @@ use super::texts::{self, TextSurvey, VOCABULARY_BYTES_MAX, Vocabulary};
 use super::{ELEMENTS_MAX, Feature};
 use crate::RowsError;
 
-/// Only a rise of this measurement is drift, because the training texts themselves have fewer unknown words.
+/// The share of a text's words that are not in the baseline's vocabulary. Only a rise counts as drift: the share also
+/// falls when the texts that built the vocabulary are sent again.
 pub const UNKNOWN_WORDS: &str = "unknown words";
 /// Unit vectors with fewer dimensions are compared element by element.
 const DIMENSIONS_MIN: usize = 32;
 /// Lists with fewer distinct vectors than this are also compared element by element. Their measurements would
-/// not fill two bins.
+/// not fill two histogram bins.
 const DIFFERENT_VECTORS_MIN: u64 = 2 * GROUP_ROWS_MIN;
 /// The vocabularies of all columns must fit into a reference, which is the stored summary of a baseline.
 const VOCABULARIES_BYTES_MAX: usize = 24 << 10;
@@ -42,7 +43,7 @@ pub struct Measured {
     pub by_name: BTreeMap<String, ColumnValues>,
     /// The sum of the vectors, if the column is an embedding.
     pub vectors: VectorSum,
-    /// Each text or vector is measured once: copies are no new evidence, and the tests assume independent rows.
+    /// Hashes of the measured texts or vectors. Duplicates are skipped, because drift tests assume independent rows.
     seen: HashSet<u64>,
 }
 
@@ -75,7 +76,7 @@ fn are_vectors(column: &ArrayRef) -> bool {
     column.as_list_opt::<i32>().is_some_and(|lists| lists.values().data_type().is_numeric())
 }
 
-/// A vector with a missing or infinite element is missing.
+/// Calls `take` for each row, with `None` if its vector is null, is empty, or has a null or non-finite element.
 fn for_each_vector(column: &ArrayRef, mut take: impl FnMut(Option<&[f64]>)) -> Result<(), RowsError> {
     for list in column.as_list::<i32>().iter() {
         let numbers = list.map(|list| cast(&list, &DataType::Float64)).transpose()?;
@@ -92,7 +93,7 @@ fn bytes_of(vector: &[f64]) -> Vec<u8> {
     vector.iter().flat_map(|number| number.to_le_bytes()).collect()
 }
 
-/// An empty text is missing.
+/// Calls `take` for each row, with `None` if its text is null or empty.
 fn for_each_text(column: &ArrayRef, take: impl FnMut(Option<&str>)) -> Result<(), RowsError> {
     let texts = cast(column, &DataType::LargeUtf8)?;
     texts.as_string::<i64>().iter().map(|text| text.filter(|text| !text.is_empty())).for_each(take);

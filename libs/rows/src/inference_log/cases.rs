@@ -51,7 +51,7 @@ pub async fn take(
         let columns = "the query must return complete rows of the model's table: begin it with SELECT *";
         return Err(RowsError::Refused(columns.to_owned()));
     };
-    // The model has defaults for these inputs.
+    // An optional input that is null in all rows is left out, so that the model uses its default.
     let optional: HashSet<&str> =
         inputs.iter().filter(|input| input.optional).map(|input| input.name.as_str()).collect();
     let (fields, columns): (Vec<FieldRef>, Vec<ArrayRef>) = by_own_names(given, inputs)?
@@ -63,8 +63,10 @@ pub async fn take(
     let feeds = plan::plan(&fields, inputs, &options)?.feeds;
     let mut input_rows = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
     let mut incompatible = None;
+    // Drop the rows that do not fit the inputs, until the rest converts.
     while rows.num_rows() > 0 {
-        let invalid = match to_tensors::convert(&input_rows, inputs, &feeds, &mut 0)? {
+        let mut missing_count = 0;
+        let invalid = match to_tensors::convert(&input_rows, inputs, &feeds, &mut missing_count)? {
             Err(invalid) => invalid,
             Ok(values) => {
                 if values.iter().any(|values| values.same_shape_from(0, rows.num_rows()) < rows.num_rows()) {
@@ -95,7 +97,7 @@ fn by_own_names(given: &StructArray, inputs: &[ColumnSpec]) -> Result<IndexMap<S
     let mut columns = IndexMap::new();
     for input in inputs {
         let ValueColumns { own, respelled } = value_columns(given.fields(), &input.name);
-        // Another spelling may be another input.
+        // Skip a differently spelled column if the model has an input of that name too.
         let respelled = respelled
             .into_iter()
             .filter(|it| inputs.iter().all(|other| folded(&other.name) != folded(it.name())));

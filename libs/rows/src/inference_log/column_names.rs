@@ -1,5 +1,6 @@
 //! Maps the names of logged values to their columns, and back. Delta tables forbid some characters and ignore case, so
-//! two names can lead to one column. Each of them then gets a suffix with its own name in hexadecimal: `T__54`. Pure.
+//! two names can lead to one column. Each of them then gets a suffix with its own name in hexadecimal: `T` and `t`
+//! become `T__54` and `t__74`.
 
 use std::collections::{HashMap, HashSet};
 
@@ -39,12 +40,12 @@ pub fn own_name(column: &str) -> Option<String> {
 }
 
 /// Chooses the column of each name for a table that has these fields. Names collide once one request has had both.
-/// Until then they count as spellings of one name, as those of two versions may be.
+/// Until then they count as spellings of one name, because two versions of a model may spell an input differently.
 pub(super) fn assign<'a>(
     requests: impl Iterator<Item = impl Iterator<Item = &'a str>>,
     fields: &[FieldRef],
 ) -> HashMap<&'a str, String> {
-    // For each folded name, its first spelling, and the last request that had it with the spelling there.
+    // Maps each folded name to (first spelling, index of the last request that had it, spelling in that request).
     let mut groups: IndexMap<String, (&str, usize, &str)> = IndexMap::new();
     let mut group_of: HashMap<&'a str, usize> = HashMap::new();
     let mut colliding = HashSet::new();
@@ -100,6 +101,7 @@ pub(super) fn value_columns<'a>(fields: &'a [FieldRef], name: &str) -> ValueColu
     let first_letter = |name: &str| name.chars().find(|it| it.is_alphanumeric()).filter(char::is_ascii);
     let first = first_letter(name);
     for field in fields {
+        // A cheap test first: names with different first letters cannot match.
         if first.zip(first_letter(field.name())).is_some_and(|(one, other)| !one.eq_ignore_ascii_case(&other))
         {
             continue;
@@ -122,11 +124,11 @@ pub(super) fn value_columns<'a>(fields: &'a [FieldRef], name: &str) -> ValueColu
     found
 }
 
-/// `customer` for the column `customer_text`, which has the strings if the first values of that name had
-/// another type.
+/// Returns `customer` for the column `customer_text`. Such a column is added when strings are logged under a name
+/// whose column already has another type.
 fn without_type_suffix<'a>(field: &'a FieldRef, fields: &[FieldRef]) -> Option<&'a str> {
     let mut name = field.name().as_str();
-    // Few names end with a type, and all types begin with a letter.
+    // Return early for most names: a type suffix always begins with `_` and a letter.
     name.rsplit_once('_').filter(|(_, end)| end.starts_with(char::is_alphabetic))?;
     let suffix = format!("_{}", type_name(&storable(field.data_type())));
     loop {
@@ -158,7 +160,7 @@ impl<'a> ColumnIndex<'a> {
     }
 
     pub fn find(&self, name: &str) -> Option<&'a str> {
-        // Any of several spellings leads to all of them.
+        // If several columns are spellings of the name, any will do, because a scan of one reads all of them.
         let is_spelling = |column: &&str| are_same_name(own_name(column).as_deref().unwrap_or(column), name);
         let found = self.names.find(name).map(|index| self.columns[index]);
         found.or_else(|| self.columns.iter().copied().filter(|it| own_name(it).is_none()).find(is_spelling))

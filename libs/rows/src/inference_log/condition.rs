@@ -41,7 +41,7 @@ pub(super) struct TableCondition {
     /// Text columns that the condition compares other than by `=` and IN, each with the SQL that finds hashes
     /// in them.
     pub hashes: Vec<(String, String)>,
-    /// The parts of `sql` that test only parameters, and so entire requests.
+    /// The parts of `sql` that test only request parameters, and therefore apply to all rows of a request.
     pub request_conditions: BTreeSet<String>,
 }
 
@@ -70,7 +70,7 @@ impl RowCondition {
             ))
         };
         let mut expr = parse_expression(sql).map_err(|error| invalid(error.to_string()))?;
-        if let ControlFlow::Break(part) = expr.visit(&mut Paths) {
+        if let ControlFlow::Break(part) = expr.visit(&mut PathNormalizer) {
             return Err(invalid(format!("{part} is not the name of a column or of a field")));
         }
         Ok(Self { expr, hash: Box::new(hash) })
@@ -101,7 +101,7 @@ impl RowCondition {
         self.with_parts(table, &BTreeMap::new())
     }
 
-    /// Like [`Self::for_table`], with other SQL instead of some of [`TableCondition::request_conditions`].
+    /// Like [`Self::for_table`], but `parts` maps some [`TableCondition::request_conditions`] to replacement SQL.
     pub(super) fn with_parts(
         &self,
         table: &Schema,
@@ -143,10 +143,10 @@ impl RowCondition {
     ) -> Result<String, RowsError> {
         match equality(expr) {
             Some((path, values)) if may_have_variants(path) => {
-                let twin_columns = counterpart_path(path)
+                let counterpart_columns = counterpart_path(path)
                     .map(|counterpart_path| columns(table, &counterpart_path))
                     .unwrap_or_default();
-                let columns = [columns(table, path), twin_columns].concat();
+                let columns = [columns(table, path), counterpart_columns].concat();
                 if columns.is_empty() {
                     predicate.missing.insert(named(path));
                 }
@@ -200,9 +200,9 @@ fn quote_field_names(tokens: &mut [Token]) {
 
 /// Writes `inputs['age']` as `inputs.age`. Stops at any path other than a column or one of its fields, because its
 /// values could be hashes.
-struct Paths;
+struct PathNormalizer;
 
-impl VisitorMut for Paths {
+impl VisitorMut for PathNormalizer {
     type Break = String;
 
     fn post_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<String> {
@@ -282,7 +282,7 @@ fn counterpart_path(path: &[Ident]) -> Option<[Ident; 2]> {
 struct Column<'a> {
     sql: String,
     field: &'a FieldRef,
-    /// For another spelling, the columns in SQL that must be NULL for it to count.
+    /// A column with another spelling of the name counts only in rows where these columns, written as SQL, are NULL.
     unless: Vec<String>,
 }
 
@@ -339,7 +339,7 @@ impl Literal {
         }
     }
 
-    /// `None` also for ids such as `1e5`, which are strings.
+    /// Parses only plain decimal notation, so that a string id such as `'1e5'` is not read as a number.
     fn as_number<T: std::str::FromStr>(&self) -> Option<T> {
         let digits = self.text.strip_prefix('-').unwrap_or(&self.text);
         let is_decimal = digits.chars().all(|letter| letter.is_ascii_digit() || letter == '.');
@@ -449,7 +449,7 @@ fn equal(column: &str, kind: &DataType, values: &[Literal], hash: &Hash) -> Opti
     Some(has.join(" OR "))
 }
 
-/// Translates conditions of any other form.
+/// Translates the parts of a condition other than `=` and IN on a logged value.
 struct FallbackTranslator<'a> {
     table: &'a Schema,
     predicate: &'a mut TableCondition,

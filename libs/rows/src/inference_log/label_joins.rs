@@ -13,14 +13,14 @@ use datafusion::sql::sqlparser::ast::{
 const DECISION: &str = "decision";
 const ROW: &str = "row";
 
-/// `labels` is the name of the table of labels. `by_row` has that name, and those of all other tables with `row`.
-pub(super) fn match_rows(statement: &mut impl VisitMut, labels: &str, by_row: HashSet<String>) {
-    let _ = statement.visit(&mut LabelJoins { labels, by_row });
+/// `labels` names the table of labels. `tables_with_row` names it too, and all other tables with the column `row`.
+pub(super) fn match_rows(statement: &mut impl VisitMut, labels: &str, tables_with_row: HashSet<String>) {
+    let _ = statement.visit(&mut LabelJoins { labels, tables_with_row });
 }
 
 struct LabelJoins<'a> {
     labels: &'a str,
-    by_row: HashSet<String>,
+    tables_with_row: HashSet<String>,
 }
 
 /// A table with the column `row`, in a query.
@@ -35,7 +35,7 @@ impl VisitorMut for LabelJoins<'_> {
     /// A name that the query defines in `WITH` does not refer to a stored table.
     fn pre_visit_query(&mut self, query: &mut Query) -> ControlFlow<()> {
         for defined in query.with.iter().flat_map(|with| &with.cte_tables) {
-            self.by_row.remove(&defined.alias.name.value);
+            self.tables_with_row.remove(&defined.alias.name.value);
         }
         ControlFlow::Continue(())
     }
@@ -58,7 +58,7 @@ impl VisitorMut for LabelJoins<'_> {
 impl LabelJoins<'_> {
     fn side(&self, table: &TableFactor) -> Option<Side> {
         let TableFactor::Table { name, alias, .. } = table else { return None };
-        let name = name.0.last()?.as_ident().filter(|name| self.by_row.contains(&name.value))?;
+        let name = name.0.last()?.as_ident().filter(|name| self.tables_with_row.contains(&name.value))?;
         let alias = alias.as_ref().map_or(name, |alias| &alias.name).clone();
         Some(Side { alias, is_labels: name.value == self.labels })
     }

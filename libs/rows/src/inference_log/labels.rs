@@ -35,7 +35,7 @@ pub async fn for_model(
     select(context, recording, predictions, NEWEST).await
 }
 
-/// Counts the labels of items that the requests of this period have not returned.
+/// Counts the labels in this period that name an item which their ranking request did not return.
 pub(super) async fn not_served(
     context: &SessionContext,
     recording: &LoggedTables,
@@ -67,7 +67,7 @@ pub(super) fn logged(model: &str, predictions: DataFrame) -> Result<DataFrame, R
     ))?)
 }
 
-/// A column that not all tables have.
+/// Selects the column with this name, or NULL if the table lacks it.
 pub(super) fn or_null(rows: &DataFrame, name: &str, data_type: DataType) -> Expr {
     let is_there = rows.schema().has_column_with_unqualified_name(name);
     cast(if is_there { ident(name) } else { lit(ScalarValue::Null) }, data_type).alias(name)
@@ -124,7 +124,8 @@ async fn planned(
     let feedback = joined_or_empty(context, &feedback, &InferenceLogRows::Rewards(Vec::new()), &[]).await?;
     let feedback = from_models(context.read_table(feedback)?, recordings)?;
 
-    // Each of these steps scans the predictions, so it is left out if it would find nothing.
+    // Each placeholder switches on a step of `labels.sql` that scans the predictions. It becomes `false` if the step
+    // would find nothing.
     let names_an_item = || ident("item_key").is_not_null();
     let mut sql = [DEFINITIONS, wanted].concat();
     for (placeholder, rows, condition) in [
@@ -149,8 +150,10 @@ async fn planned(
 /// Keeps the rows of these models, in a table that all models share.
 pub(super) fn from_models(rows: DataFrame, recordings: &[LoggedTables]) -> Result<DataFrame, RowsError> {
     let models = recordings.iter().map(|recording| lit(recording.model.as_str())).collect();
-    // The limit keeps a caller's conditions away from the rows of other models, which their errors could quote.
-    Ok(rows.filter(ident("model").in_list(models, false))?.limit(0, Some(ALL_ROWS))?)
+    // The limit removes no rows, but stops the optimizer from pushing a caller's conditions below the filter. There
+    // they would see the rows of other models, and could quote them in an error.
+    let negated = false;
+    Ok(rows.filter(ident("model").in_list(models, negated))?.limit(0, Some(ALL_ROWS))?)
 }
 
 async fn has_any(rows: &DataFrame, condition: Expr) -> Result<bool, RowsError> {

@@ -1,7 +1,7 @@
 //! Lets SQL read a logged NaN as NULL. A NaN means a missing number, but sorts above all others.
 //!
-//! Each use of a field is wrapped in a function. A view would rebuild the entire struct, and so read every
-//! image to average an age.
+//! Each use of a field is wrapped in a function. A view would rebuild the entire struct, so a query of one small
+//! field would also read large ones, such as images.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -26,8 +26,7 @@ use crate::source::float_literals::round_operands;
 const NAME: &str = "nan_as_null";
 
 enum Scope {
-    /// A condition on one table. It has NULL for a field that the table does not have, which must not count
-    /// as NaN.
+    /// A condition on one table. Fields that the table lacks have become NULL, which `isnan` must not treat as NaN.
     Condition,
     /// The filters of a query whose columns keep their NaN.
     Filters,
@@ -37,7 +36,8 @@ enum Scope {
 
 pub(super) fn parse_condition(rows: &DataFrame, sql: &str) -> Result<Expr> {
     let condition = rewrite(rows.parse_sql_expr(sql)?, rows.schema(), &Scope::Condition)?.data;
-    Ok(wrap_ordered_operands(condition, rows.schema(), true)?.data)
+    let is_filter = true;
+    Ok(wrap_ordered_operands(condition, rows.schema(), is_filter)?.data)
 }
 
 /// With `keeps_nan`, only filters change, so that a model can get the values that were sent.
@@ -91,7 +91,7 @@ fn rewrite(expr: Expr, schema: &DFSchema, scope: &Scope) -> Result<Transformed<E
         let is_logged = match &mut expr {
             Expr::ScalarFunction(call) if matches!(call.name(), "isnan" | "nanvl") && !call.args.is_empty() => {
                 let tested = unwrap_fields(call.args[0].clone())?;
-                // A subquery has already made its NaN into NULL.
+                // A float column that no table stores comes from a subquery, which has turned NaN into NULL. Undo that.
                 let is_from_subquery = !tested.transformed
                     && is_float(&tested.data)
                     && matches!(scope, Scope::Query(stored) if tested.data.column_refs().iter().any(|column| !stored.contains(&column.name) && is_float(&Expr::Column((*column).clone()))));
@@ -110,7 +110,7 @@ fn rewrite(expr: Expr, schema: &DFSchema, scope: &Scope) -> Result<Transformed<E
 }
 
 /// Makes a computed NaN, such as 0 / 0, NULL in `<`, `>` and `BETWEEN`. Otherwise it is below or above all numbers,
-/// depending on the processor. Outside a filter, a result that was planned without NULL must stay so.
+/// depending on the processor. Outside a filter, only nullable operands are wrapped, to keep the plan's schema valid.
 fn wrap_ordered_operands(expr: Expr, schema: &DFSchema, is_filter: bool) -> Result<Transformed<Expr>> {
     expr.transform_up(|expr| {
         let is_ordering = match &expr {
@@ -184,7 +184,8 @@ impl ScalarUDFImpl for NanAsNull {
         Ok(nan_as_null(&new_empty_array(&arguments[0]))?.data_type().clone())
     }
 
-    /// Moves to the scan together with its field. DataFusion cannot plan a join on a function of a field that has moved alone.
+    /// Pushes this call down to the scan whenever its field access is pushed down. If only the field access moved,
+    /// DataFusion could not plan a join on the call.
     fn placement(&self, arguments: &[ExpressionPlacement]) -> ExpressionPlacement {
         match arguments {
             [ExpressionPlacement::MoveTowardsLeafNodes] => ExpressionPlacement::MoveTowardsLeafNodes,

@@ -14,10 +14,10 @@ use super::query::{context, files_table};
 use super::table::InferenceLogTable;
 use crate::RowsError;
 
-/// The predictions are read once for about this many ids, which are in memory meanwhile.
+/// About this many ids are held in memory and looked up in one scan of the predictions.
 const IDS_AT_ONCE: usize = 1 << 20;
 const TRIES_MAX: usize = 3;
-/// A label may be sent by request id before its request. It waits this long.
+/// A label may be sent by request id before the request arrives. It is kept this long without a prediction.
 const EARLY_LABEL_MICROS: i64 = 24 * 3_600 * 1_000_000;
 
 /// The inference log of a model that has a retention. Times are in microseconds since 1970.
@@ -67,7 +67,8 @@ impl MatchedPredictions {
 
 impl InferenceLogTable {
     /// Removes the rows of these models whose prediction has expired or is gone. Call this before the predictions are
-    /// removed. The logs have all predictions from before `complete_until`; `None` if a node's may be missing.
+    /// removed. The logs have all predictions from before `complete_until`, which is `None` if the log of some node
+    /// may be missing.
     pub async fn remove_expired_outcomes(
         &self,
         logs: &BTreeMap<String, RetainedLog>,
@@ -149,7 +150,8 @@ impl InferenceLogTable {
             let batch = batch?;
             Ok(filter_record_batch(&batch, &staying(&batch)?)?)
         });
-        self.replace(files, remaining, true).await.map(drop)
+        let drops_rows = true;
+        self.replace(files, remaining, drops_rows).await.map(drop)
     }
 }
 
@@ -161,7 +163,7 @@ impl RetainedLog {
     ) -> Result<(), RowsError> {
         for table in &self.tables {
             let mut tries = 1..TRIES_MAX;
-            // An erasure (`forget`), or the update of a copy, may delete a file meanwhile.
+            // An erasure (`forget`), or the update of a table's copy, may delete a file during the scan, so retry.
             while let Err(error) = self.look_up_in(table, ids, on_progress).await {
                 tries.next().ok_or(error)?;
             }

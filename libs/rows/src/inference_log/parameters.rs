@@ -118,7 +118,7 @@ impl RowModel for WithParameters {
             let part = inputs.iter().zip(&starts).map(|(input, starts)| rows_of(input, starts, &rows));
             answers.push(self.run_group(part.collect(), group[0])?);
         }
-        // The scorer then tries fewer rows at once.
+        // If the outputs cannot be joined, `RunFailure::Rows` makes the caller retry with fewer rows at once.
         joined(&answers).ok_or_else(|| {
             RunFailure::Rows("the type or shape of an output depends on parameters".to_owned())
         })

@@ -20,11 +20,11 @@ fn signature(inputs: &[(DataType, Vec<i64>)]) -> Signature {
 }
 
 /// A signature with an input of fixed size and an input of texts.
-fn known() -> Signature {
+fn example_signature() -> Signature {
     signature(&[(DataType::Fp32, vec![-1, 2]), (DataType::Bytes, vec![-1])])
 }
 
-fn good() -> ModelInferRequest {
+fn valid_request() -> ModelInferRequest {
     let input = |name: &str, datatype: &str, shape: &[i64]| InferInputTensor {
         name: name.to_owned(),
         datatype: datatype.to_owned(),
@@ -66,7 +66,7 @@ fn assert_fits(signature: &Signature, checked: &CheckedRequest) {
     }
 }
 
-/// Odd lengths: negative, zero, or far too large.
+/// Axis lengths, including ones that are negative, zero, or far too large.
 fn length() -> impl Strategy<Value = i64> {
     prop_oneof![-2_i64..5, Just(i64::MAX), Just(i64::MIN), Just(1 << 32), any::<i64>()]
 }
@@ -78,7 +78,7 @@ proptest! {
         cut in any::<prop::sample::Index>(),
         is_cut: bool,
     ) {
-        let mut bytes = good().encode_to_vec();
+        let mut bytes = valid_request().encode_to_vec();
         for (index, value) in changes {
             let index = index.index(bytes.len());
             bytes[index] = value;
@@ -87,16 +87,16 @@ proptest! {
             bytes.truncate(cut.index(bytes.len()));
         }
         if let Ok(request) = ModelInferRequest::decode(&bytes[..])
-            && let Ok(checked) = check("m", &known(), request)
+            && let Ok(checked) = check("m", &example_signature(), request)
         {
-            assert_fits(&known(), &checked);
+            assert_fits(&example_signature(), &checked);
         }
     }
 
     #[test]
     fn random_bytes_are_no_reason_to_panic(bytes in vec(any::<u8>(), 0..256)) {
         if let Ok(request) = ModelInferRequest::decode(&bytes[..]) {
-            let _ = check("m", &known(), request);
+            let _ = check("m", &example_signature(), request);
         }
     }
 
@@ -104,13 +104,13 @@ proptest! {
     fn shapes_and_raw_contents_of_any_kind_are_checked_or_refused(
         data_type in prop::sample::select(&DataType::ALL[..]),
         declared in prop::sample::select(&["FP32", "BYTES", "UINT8", "INT64", "FP8", ""][..]),
-        truthful: bool,
+        sends_right_type: bool,
         expected in vec(-1_i64..4, 0..4),
         shape in vec(length(), 0..4),
         raw in vec(any::<u8>(), 0..64),
     ) {
         let signature = signature(&[(data_type, expected)]);
-        let datatype = if truthful { data_type.name() } else { declared };
+        let datatype = if sends_right_type { data_type.name() } else { declared };
         let input = InferInputTensor {
             name: "x0".into(),
             datatype: datatype.to_owned(),
@@ -147,7 +147,7 @@ proptest! {
             ..InferTensorContents::default()
         };
         // Tests all fields at once, and then the right one alone.
-        for contents in [contents.clone(), only(data_type, contents)] {
+        for contents in [contents.clone(), only_field_for(data_type, contents)] {
             let input = InferInputTensor {
                 name: "x0".into(),
                 datatype: data_type.name().to_owned(),
@@ -163,7 +163,7 @@ proptest! {
     }
 }
 
-fn only(data_type: DataType, all: InferTensorContents) -> InferTensorContents {
+fn only_field_for(data_type: DataType, all: InferTensorContents) -> InferTensorContents {
     let nothing = InferTensorContents::default();
     match typed_field(data_type) {
         Some("bool_contents") => InferTensorContents { bool_contents: all.bool_contents, ..nothing },
