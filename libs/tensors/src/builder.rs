@@ -132,7 +132,7 @@ impl TensorBuilder {
         self.push_float(number).map(|()| self.count += 1)
     }
 
-    /// Removes the values after the first `count`, which had `bytes` bytes.
+    /// Keeps only the first `count` values. `bytes` is their total size.
     pub(crate) fn truncate(&mut self, count: usize, bytes: usize) {
         self.count = count;
         self.raw.truncate(bytes);
@@ -145,7 +145,8 @@ impl TensorBuilder {
         self.count += count;
     }
 
-    /// Fails with [`ValueError::Inexact`] if fractions make the values FP64, and one of them would change.
+    /// Returns the contents, widened to FP64 if their nulls or fractions require it. Fails with
+    /// [`ValueError::Inexact`] if there is both a fraction and an integer that FP64 may round.
     pub fn finish(self) -> Result<Contents, ValueError> {
         let Self { data_type, coercion, raw, nulls, fractions, .. } = self;
         let has_gaps = coercion.nulls == Nulls::Widen && !nulls.is_empty();

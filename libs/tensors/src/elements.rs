@@ -40,7 +40,7 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// Returns `None` if there are fewer elements.
+    /// Returns `None` if `index` is out of bounds.
     #[inline]
     pub fn get(&self, index: usize) -> Option<&'a [u8]> {
         match &self.layout {

@@ -41,7 +41,7 @@ const UNKNOWN_LENGTH: i64 = -1;
 
 pub struct JsonColumn<'s> {
     data_type: DataType,
-    /// The shape in the signature, usually with the axis of the rows.
+    /// The shape in the signature, where -1 allows any length. Its first axis usually counts the rows.
     expected: &'s [i64],
     /// Whether an input with one element per row also takes it in a list, as the shape `[n, 1]` has it.
     takes_lists_of_one: bool,
@@ -131,7 +131,7 @@ impl<'s> JsonColumn<'s> {
         self.push_single_or(value.into(), Self::push_next)
     }
 
-    /// Adds a row that leaves the field out. Returns false if a row has several values, whose number is fixed.
+    /// Adds a row that leaves the field out. Returns false unless each row is one value or a list of any length.
     pub fn push_gap(&mut self, replaces_default: bool) -> bool {
         if self.has_lists() {
             self.rows += 1;
@@ -179,7 +179,7 @@ impl<'s> JsonColumn<'s> {
         Ok(())
     }
 
-    /// If no row had a list, its missing values are those of single values.
+    /// Gaps are first recorded in `lengths` as missing lists. If no row had a list, this turns them into single nulls.
     fn push_missing_values(&mut self) {
         if self.lengths.iter().all(Option::is_none) {
             let gaps = std::mem::take(&mut self.lengths).len();
@@ -191,7 +191,7 @@ impl<'s> JsonColumn<'s> {
         }
     }
 
-    /// Whether an element of the outermost list is a row, and not a number of a flat list that will be folded.
+    /// Whether an element of the outermost list is a row, and not a number of a flat list that will be reshaped.
     pub fn is_row(&self, element: Json<'_>) -> bool {
         element.kind() == JsonKind::List || self.expected_row().iter().all(|length| *length == 1)
     }
@@ -377,7 +377,7 @@ impl<'s> JsonColumn<'s> {
         })
     }
 
-    /// Names one element and several.
+    /// Describes the expected type for messages, in the singular and the plural.
     fn describe_element(&self) -> (&'static str, &'static str) {
         match self.data_type {
             DataType::Bool => ("true or false", "booleans"),
@@ -433,7 +433,7 @@ pub fn integer_with_point(value: Json<'_>) -> Option<i64> {
 
 /// Converts the values of a field that has no type; `None` if every value is null. A null does not affect the type.
 /// Values that no single type can hold exactly become strings.
-/// For a lookup key, nulls alone are strings, and `17.0` is 17 among strings too.
+/// If the field is a lookup key, a column of only nulls has the type BYTES, and `17.0` among strings becomes `"17"`.
 pub fn untyped(values: &[Json<'_>], is_key: bool) -> Result<Option<Contents>, ColumnError> {
     let given = || values.iter().filter(|value| value.kind() != JsonKind::Null);
     let is_exact = |value: &Json<'_>| {

@@ -5,10 +5,10 @@ use crate::decimals::{leading_decimal, short_decimal};
 use crate::json_syntax::{checked_scalar_end, next_token, string_end, value_end};
 use crate::json_text::{Json, JsonKind, JsonValues, body_text};
 
-/// The keys of a wider row are not remembered.
+/// If the first row has more keys than this, every row is parsed in full.
 const KEYS_MAX: usize = 1 << 14;
 
-/// A value, with the result of [`short_decimal`] for its text.
+/// A JSON value, and its number if the fast parser [`short_decimal`] can read it.
 #[derive(Debug, Clone, Copy)]
 pub struct Cell<'a> {
     pub json: Json<'a>,
@@ -28,7 +28,7 @@ pub enum Record<'r, 'a> {
     Other(Json<'a>),
 }
 
-/// [`Json::parse`] reports the error and its position.
+/// A syntax error without details. Call [`Json::parse`] to get its cause and position.
 #[derive(Debug, thiserror::Error)]
 #[error("the body is not JSON")]
 pub struct Malformed;
@@ -51,7 +51,8 @@ impl<'a> Records<'a> {
     pub fn new(list: Json<'a>) -> Option<Self> {
         let mut elements = list.elements();
         let first = elements.next()?;
-        Some(Self::from_first(first, elements.0, true))
+        let is_checked = true;
+        Some(Self::from_first(first, elements.0, is_checked))
     }
 
     /// `None` unless the body begins like a list of objects. Its syntax is checked while it is read.
@@ -64,7 +65,8 @@ impl<'a> Records<'a> {
         let (b'[', bracket) = next_token(text.as_bytes(), 0)? else { return None };
         let (b'{', start) = next_token(text.as_bytes(), bracket + 1)? else { return None };
         let (first, rest) = split_value(&text[start..])?;
-        Some(Self::from_first(first, rest, false))
+        let is_checked = false;
+        Some(Self::from_first(first, rest, is_checked))
     }
 
     fn from_first(first: Json<'a>, rest: &'a str, is_checked: bool) -> Self {
@@ -158,7 +160,7 @@ fn split_value(text: &str) -> Option<(Json<'_>, &str)> {
     Some((Json(value), rest))
 }
 
-/// `None` unless the row is an object without lists or objects.
+/// The texts before, between and after a row's values. `None` unless the row is an object without lists or objects.
 fn separators(row: Json<'_>) -> Option<Vec<Separator<'_>>> {
     let mut values = JsonValues(row.text().strip_prefix('{')?);
     let mut rest = row.text().as_bytes();
@@ -180,7 +182,7 @@ fn separators(row: Json<'_>) -> Option<Vec<Separator<'_>>> {
 fn json_decimal(json: &[u8]) -> Option<(f64, usize)> {
     let (decimal, end) = leading_decimal(json)?;
     let first = usize::from(json[0] == b'-');
-    // `&` has no branch, and whether a number begins with 0 follows no pattern.
+    // `&&` would add a branch on the first digit, which the CPU cannot predict.
     let has_leading_zero = (json[first] == b'0') & json.get(first + 1)?.is_ascii_digit();
     let is_plain = !has_leading_zero && json[end - 1] != b'.' && !matches!(json.get(end)?, b'e' | b'E');
     is_plain.then_some((decimal, end))

@@ -66,7 +66,7 @@ pub(crate) fn string_end(json: &[u8], at: usize) -> Option<usize> {
     }
 }
 
-/// `None` unless there is a digit.
+/// The end of the run of digits that starts at `at`. `None` if there is no digit.
 #[inline(always)]
 fn digits_end(json: &[u8], at: usize) -> Option<usize> {
     let non_digits = |bytes: u64| {
@@ -95,7 +95,8 @@ fn number_end(json: &[u8], at: usize) -> Option<usize> {
 pub(crate) fn checked_scalar_end(json: &[u8], at: usize) -> Option<usize> {
     // Finding the end separately lets the CPU start on the next token while it still validates the number.
     let end = scalar_end(json, at);
-    (number_end(json, at).is_some_and(|own| own >= end) || WORDS.contains(&&json[at..end])).then_some(end)
+    let is_number = number_end(json, at).is_some_and(|valid_end| valid_end >= end);
+    (is_number || WORDS.contains(&&json[at..end])).then_some(end)
 }
 
 /// The next byte that is not white space, and its position.
@@ -117,11 +118,12 @@ pub(crate) fn is_well_formed(json: &[u8]) -> bool {
 /// The end of the value at the beginning of a text. `None` if it is malformed.
 pub(crate) fn value_end(json: &[u8]) -> Option<usize> {
     let find = |byte: u8, at: usize| next_token(json, at).filter(|next| next.0 == byte).map(|(_, at)| at);
-    // The brackets that are still to come: the next, and those after it.
+    // The closing bracket of the innermost open list or object, and a stack of those of the enclosing ones.
     let mut closer = None;
-    let mut outer = Vec::new();
+    let mut outer_closers = Vec::new();
     let mut at = 0;
     loop {
+        // In an object, a key and a colon precede each value.
         if closer == Some(b'}') {
             at = find(b':', string_end(json, find(b'"', at)?)?)? + 1;
         }
@@ -131,7 +133,7 @@ pub(crate) fn value_end(json: &[u8]) -> Option<usize> {
             (opener @ (b'[' | b'{'), start) => match find(opener + 2, start + 1) {
                 Some(end) => end + 1,
                 None => {
-                    outer.extend(closer.replace(opener + 2));
+                    outer_closers.extend(closer.replace(opener + 2));
                     at = start + 1;
                     continue;
                 }
@@ -145,7 +147,7 @@ pub(crate) fn value_end(json: &[u8]) -> Option<usize> {
             at = found + 1;
             match byte {
                 b',' => break,
-                _ if byte == expected => closer = outer.pop(),
+                _ if byte == expected => closer = outer_closers.pop(),
                 _ => return None,
             }
         }

@@ -130,7 +130,7 @@ impl<'a> Iterator for JsonEntries<'a> {
 /// Bytes that the search for the end of a list or an object skips at once.
 const CHUNK_BYTES: usize = 32;
 
-/// The values that follow an opening bracket. The keys of an object count as values.
+/// The values that follow an opening bracket. The keys of an object count as values. The field is the unread text.
 pub struct JsonValues<'a>(pub(crate) &'a str);
 
 impl JsonValues<'_> {
@@ -170,7 +170,7 @@ fn container_bytes(json: &[u8]) -> usize {
     let mut depth = 0_usize;
     let mut is_in_string = false;
     while let Some(rest) = json.get(at..).filter(|rest| !rest.is_empty()) {
-        if let Some(has_odd_quotes) = rest.first_chunk().and_then(plain_chunk) {
+        if let Some(has_odd_quotes) = rest.first_chunk().and_then(quote_parity) {
             at += CHUNK_BYTES;
             is_in_string = is_in_string != has_odd_quotes;
             continue;
@@ -194,7 +194,7 @@ fn container_bytes(json: &[u8]) -> usize {
 
 /// Whether the number of quotes is odd; `None` if there may be a bracket or a backslash. The compiler vectorizes this.
 #[inline]
-fn plain_chunk(chunk: &[u8; CHUNK_BYTES]) -> Option<bool> {
+fn quote_parity(chunk: &[u8; CHUNK_BYTES]) -> Option<bool> {
     let mut special = 0;
     let mut quotes = 0;
     for byte in chunk {

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use crate::missing::MISSING_TEXT;
 use crate::{DataType, Scalar, bytes_elements, elements};
 
-/// A number with more binary digits after its point is never exactly between its two shortest decimal forms.
+/// A tie is a number exactly between its two shortest decimal forms. It has at most this many bits after its point.
 const FP32_TIE_BITS: u32 = 15;
 const FP64_TIE_BITS: u32 = 26;
 
@@ -18,7 +18,7 @@ const FP64_TIE_BITS: u32 = 26;
 pub enum Style {
     /// Refuses bytes that are not UTF-8.
     Protocol,
-    /// Writes such bytes as `{"b64": …}`.
+    /// Writes bytes that are not UTF-8 as `{"b64": …}`.
     Plain,
     /// Like `Plain`, with `"NaN"`, `"Infinity"` and `"-Infinity"`, which can be read back.
     WithNames,

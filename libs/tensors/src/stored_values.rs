@@ -95,13 +95,13 @@ impl<'a> InputBuilder<'a> {
     /// missing values.
     pub fn finish(self) -> (Vec<i64>, Contents) {
         let dynamic_length = self.width.unwrap_or(0).checked_div(self.fixed_width()).unwrap_or(0) as i64;
-        // If the signature has no axis for several rows, the version's own check refuses this one.
+        // Several rows get a row axis even if the signature has none. The model's input check then rejects the shape.
         let rows = (self.has_row_axis() || self.rows != 1).then_some(self.rows as i64);
         let axes = self.row_shape().iter().map(|length| if *length < 0 { dynamic_length } else { *length });
-        // Only fractions could fail.
-        let nothing =
+        // `TensorBuilder::finish` fails only for fractions among integers, which `coercion::VALUES` rejects earlier.
+        let empty_contents =
             |_| Contents { data_type: self.data_type, raw: Vec::new(), missing: Vec::new(), packing: None };
-        (rows.into_iter().chain(axes).collect(), self.builder.finish().unwrap_or_else(nothing))
+        (rows.into_iter().chain(axes).collect(), self.builder.finish().unwrap_or_else(empty_contents))
     }
 
     fn has_row_axis(&self) -> bool {
@@ -153,7 +153,7 @@ impl<'a> InputBuilder<'a> {
         }
     }
 
-    /// An empty text is not a number, and NaN is not an integer, so that the default of the input applies.
+    /// Rejects an empty text for a number and NaN for an integer, so that the caller uses the input's default instead.
     fn write_element(&mut self, text: &str) -> Option<()> {
         let gaps = self.builder.nulls.len();
         let has_value = self.data_type == DataType::Bytes || !text.trim().is_empty();

@@ -54,7 +54,7 @@ enum Elements {
     Floats(Vec<f64>),
     /// Strings, each after its length, as in the raw data of type BYTES.
     Strings(Vec<u8>),
-    /// Values of several kinds, each with the first letter of its kind before its text.
+    /// Values of several kinds, stored like `Strings` after a letter for the kind, such as `i42` or `btrue`.
     Mixed(Vec<u8>),
 }
 
@@ -133,7 +133,7 @@ impl TensorJson {
         !self.nulls.is_empty()
     }
 
-    /// Converts data whose only missing values may be those of floats.
+    /// Converts the data to raw contents. A null is an error unless the type is a float, where it becomes NaN.
     pub fn into_raw(self, datatype: &str, shape: &[i64]) -> Result<Vec<u8>, DataError> {
         let Contents { data_type, raw, missing, .. } = self.into_contents(datatype, shape)?;
         if data_type.name() == datatype && missing.is_empty() { Ok(raw) } else { Err(DataError::Null) }
@@ -163,7 +163,7 @@ impl TensorJson {
                 f64::from_le_bytes(*number).is_nan() || f64::from_le_bytes(*number).abs() < EXACT_BELOW
             })
         };
-        // If there is a null, integers may have fractions and any range, because they are sent as FP64.
+        // If there is a null, integers may have fractions and any range, because they are converted to FP64.
         let widened = (self.has_nulls() && datatype.contains("INT")).then(|| self.convert(DataType::Fp64));
         let converted =
             widened.and_then(Result::ok).filter(is_exact).map_or_else(|| self.convert(data_type), Ok);

@@ -6,8 +6,7 @@ use std::ops::Range;
 use crate::{Link, TreeError, invalid};
 
 const DEPTH_MAX: usize = 256;
-/// Maximum number of paths to a split, counted over all trees. Splits that several branches share count once
-/// for each.
+/// Maximum number of splits in all trees. A shared split counts once for each path that leads to it from a root.
 const PATHS_MAX: usize = 1 << 24;
 /// Limits the memory that a small file with shared subtrees can take.
 const PATHS_PER_SPLIT_MAX: usize = 16;

@@ -135,7 +135,7 @@ fn to_feedback(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, Stri
     Ok(addressed(feedback, target, item.label_only.unwrap_or(defaults.label_only)))
 }
 
-/// Reads an id by the same rule as a request.
+/// Converts the id of a ranked item to text in the same way as in an inference request, so that the two match.
 fn item_id(written: &RawValue) -> Option<String> {
     let value = Json::parse(written.get().as_bytes()).ok().filter(|it| it.kind() != JsonKind::List)?;
     String::from_utf8(ItemId::from_json(value).text()?.to_vec()).ok()

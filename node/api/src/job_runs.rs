@@ -12,13 +12,14 @@ pub struct RunView {
     /// A time such as `20261221T030000Z`.
     pub id: String,
     pub run: Run,
-    /// Parts with their numbers, until the run is over. Parts of a stream have the ids of their nodes.
+    /// Each part with its number, or with its node's id if the input is a stream. Empty once the run is over.
     pub parts: Vec<(String, Partition)>,
 }
 
 impl RunView {
     /// Returns all runs, the oldest first.
     pub fn all(job: &Resource) -> Vec<Self> {
+        // A detail's `about` is `run ID` for a run, and `part ID/NUMBER` for one of its parts.
         let details_with_prefix = |prefix: &'static str| {
             job.details
                 .iter()
@@ -63,7 +64,7 @@ impl RunView {
         Self::all(job).into_iter().rfind(|view| view.run.is_named(&view.id, name))
     }
 
-    /// The run for programs, over REST and from `-o json`.
+    /// The run as the REST API returns it, and as commands print it with `-o json`.
     pub fn to_json(&self, job: &str) -> Value {
         let run = &self.run;
         let text = |text: &str| (!text.is_empty()).then(|| text.to_owned());

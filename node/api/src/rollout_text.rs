@@ -124,7 +124,7 @@ pub fn candidate_of(spec: &starling_proto::admin::RolloutSpec) -> Option<&str> {
     }
 }
 
-/// `None` for a metric of a later release, and for a custom one that is not stated in both fields.
+/// The metric of a quality gate. `None` if this release does not know it, or if `metric` and `custom_metric` disagree.
 pub fn gate_metric(gate: &starling_proto::admin::QualityGate) -> Option<GateMetric> {
     let number = usize::try_from(gate.metric).ok()?;
     if gate.custom_metric.is_empty() {

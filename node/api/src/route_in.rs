@@ -20,9 +20,9 @@ pub(super) type Configuration = (Option<Vec<Rule<VersionRef>>>, Option<Vec<Shado
 
 /// Reads the rules and shadows of a request, or returns its first mistake.
 pub fn configuration(request: &ConfigureRouteRequest) -> Result<Configuration, Status> {
-    let rules = request.rules.as_ref().map(|rules| each("rules", &rules.rules, rule)).transpose()?;
+    let rules = request.rules.as_ref().map(|rules| read_each("rules", &rules.rules, rule)).transpose()?;
     let shadows =
-        request.shadows.as_ref().map(|shadows| each("shadows", &shadows.shadows, shadow)).transpose()?;
+        request.shadows.as_ref().map(|shadows| read_each("shadows", &shadows.shadows, shadow)).transpose()?;
     Ok((rules, shadows))
 }
 
@@ -46,7 +46,7 @@ fn shadow(path: &str, wire: &RouteShadow) -> Result<Shadow<VersionRef>, Status> 
 
 /// Reads conditions, all of which must hold. `path` is their position in the request.
 pub(crate) fn conditions(path: &str, wire: &[RequestCondition]) -> Result<Vec<Condition>, Status> {
-    each(path, wire, |path, condition| {
+    read_each(path, wire, |path, condition| {
         let attribute = attribute(path, condition.attribute.as_ref())?;
         let test = test(path, condition.test.as_ref())?;
         Ok(Condition { attribute, test })
@@ -59,11 +59,11 @@ fn attribute(path: &str, wire: Option<&AttributeWire>) -> Result<Attribute, Stat
             Err(invalid(&format!("{path}.parameter"), "is empty and must name a request parameter"))
         }
         Some(AttributeWire::Parameter(name)) => {
-            Ok(Attribute::Parameter(bounded(&format!("{path}.parameter"), name)?))
+            Ok(Attribute::Parameter(bounded_text(&format!("{path}.parameter"), name)?))
         }
         Some(AttributeWire::Metadata(name)) => {
             let path = format!("{path}.metadata");
-            let name = bounded(&path, name)?.to_lowercase();
+            let name = bounded_text(&path, name)?.to_lowercase();
             match http::HeaderName::from_bytes(name.as_bytes()) {
                 Ok(_) => Ok(Attribute::Metadata(name)),
                 Err(_) => Err(invalid(
@@ -78,19 +78,19 @@ fn attribute(path: &str, wire: Option<&AttributeWire>) -> Result<Attribute, Stat
 
 fn test(path: &str, wire: Option<&TestWire>) -> Result<Test, Status> {
     match wire {
-        Some(TestWire::Equals(text)) => Ok(Test::Equals(bounded(&format!("{path}.equals"), text)?)),
+        Some(TestWire::Equals(text)) => Ok(Test::Equals(bounded_text(&format!("{path}.equals"), text)?)),
         Some(TestWire::In(list)) => {
             let path = format!("{path}.in");
             if list.texts.is_empty() || list.texts.len() > TEXTS_MAX {
                 let count = list.texts.len();
                 return Err(invalid(&path, format!("has {count} values and must have 1 to {TEXTS_MAX}")));
             }
-            Ok(Test::In(each(&path, &list.texts, |path, text| bounded(path, text))?))
+            Ok(Test::In(read_each(&path, &list.texts, |path, text| bounded_text(path, text))?))
         }
         Some(TestWire::Matches(pattern)) => {
             let path = format!("{path}.matches");
             compile_pattern(pattern).map_err(|error| invalid(&path, error))?;
-            Ok(Test::Matches(bounded(&path, pattern)?))
+            Ok(Test::Matches(bounded_text(&path, pattern)?))
         }
         None => Err(invalid(path, "has no test: one of `equals`, `in` and `matches`")),
     }
@@ -101,12 +101,12 @@ pub(crate) fn comparison(path: &str, wire: Option<&AnswerComparison>) -> Result<
     let Some(wire) = wire else {
         return Ok(Comparison { outputs: Vec::new(), others: Agreement::TopOne });
     };
-    let mut outputs = each(&format!("{path}.outputs"), &wire.outputs, |path, output| {
+    let mut outputs = read_each(&format!("{path}.outputs"), &wire.outputs, |path, output| {
         if output.output.is_empty() {
             return Err(invalid(&format!("{path}.output"), "is empty and must name an output of the model"));
         }
         let how = agreement(&format!("{path}.agreement"), output.agreement.as_ref())?;
-        Ok((bounded(&format!("{path}.output"), &output.output)?, how))
+        Ok((bounded_text(&format!("{path}.output"), &output.output)?, how))
     })?;
     outputs.sort_by(|(one, _), (other, _)| one.cmp(other));
     if let Some((name, _)) = outputs.windows(2).find(|pair| pair[0].0 == pair[1].0).map(|pair| &pair[0]) {
@@ -141,7 +141,7 @@ fn portion(path: &str, ppm: u32) -> Result<PartsPerMillion, Status> {
         .map_err(|_| invalid(path, format!("is {}% and must be from 0% to 100%", f64::from(ppm) / 10_000.0)))
 }
 
-fn bounded(path: &str, text: &str) -> Result<String, Status> {
+fn bounded_text(path: &str, text: &str) -> Result<String, Status> {
     if text.len() > TEXT_BYTES_MAX {
         let bytes = text.len();
         return Err(invalid(path, format!("has {bytes} bytes and may have {TEXT_BYTES_MAX}")));
@@ -149,7 +149,7 @@ fn bounded(path: &str, text: &str) -> Result<String, Status> {
     Ok(text.to_owned())
 }
 
-fn each<W, T>(
+fn read_each<W, T>(
     path: &str,
     list: &[W],
     read: impl Fn(&str, &W) -> Result<T, Status>,

@@ -161,7 +161,7 @@ pub(super) async fn warn_about(server: &str, documents: &[Document]) -> Result<(
     });
     let mut answers = futures::stream::iter(checks).buffered(CHECKED_AT_ONCE_MAX);
     while let Some(answer) = answers.next().await {
-        // The check is refused for an unchanged document that the caller may not write.
+        // Errors are ignored. The dry run needs write permission, which the caller may lack for an unchanged document.
         let notice = answer.map(|answer| answer.into_inner().notice).unwrap_or_default();
         if !notice.is_empty() {
             output::note(&format!("warning: {notice}"));

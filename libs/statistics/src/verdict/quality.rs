@@ -13,11 +13,11 @@ const MISSES: f64 = 0.2;
 
 /// The share of the labelled rows that must be compared. The others may be the hard ones.
 pub const COMPARED_SHARE_MIN: f64 = 0.9;
-/// With fewer labels of their own, a comparison rests on what is assumed for the other rows.
+/// If fewer predictions have their own label, a comparison depends too much on the assumed labels.
 pub const OWN_LABELS_MIN: u64 = 20;
 /// A gate waits for events only up to this many labels, because no more rows are replayed.
 const WAITED_LABELS_MAX: u64 = 100_000;
-/// A good model flags few rows. So only with this many events is an unknown precision its own fault.
+/// Precision is undefined if no row is predicted as positive. With fewer events, that can happen to a good model too.
 const EVENTS_FOR_PRECISION: u64 = 200;
 /// Events are rare if there are more labels than this for each.
 const LABELS_PER_RARE_EVENT: u64 = 10;
@@ -58,7 +58,7 @@ pub enum Evidence {
     TooFewLabels,
     /// There are enough labels, but too few of the rarer class.
     TooFewEvents,
-    /// Waiting for labels like those so far brings no verdict.
+    /// Something prevents a verdict, and more labels of the same kind would not change that.
     Obstacle(Obstacle),
     /// The candidate fails, because it makes the metric undefined or meaningless.
     Undefined,
@@ -129,8 +129,8 @@ pub fn evidence(
     }
 }
 
-/// Two versions often agree on all of a few events, and then show no error at all. So a pass must also hold
-/// with the events instead of the labels.
+/// If there are few events, two versions often agree on all of them, which makes the standard error too small. So
+/// with rare events, the candidate must also pass when the sample size is the number of events instead of labels.
 fn needs_more_events(metric: Metric, events: u64, difference: Difference, margin: f64, alpha: Alpha) -> bool {
     match difference {
         Difference::Unknown => false,
@@ -149,8 +149,8 @@ fn needs_more_events(metric: Metric, events: u64, difference: Difference, margin
                 quality(PairedAdvantage { labels, ..advantage }, margin, alpha).verdict == Verdict::Pass
             };
             let z = normal_upper_quantile(alpha.get() / 2.0);
-            let reach_min = if advantage.is_share { z * z / events as f64 } else { 0.0 };
-            let is_proven = events > 0 && passes(events) && advantage.value - reach_min > -margin;
+            let half_width_min = if advantage.is_share { z * z / events as f64 } else { 0.0 };
+            let is_proven = events > 0 && passes(events) && advantage.value - half_width_min > -margin;
             events.saturating_mul(LABELS_PER_RARE_EVENT) < advantage.labels
                 && passes(advantage.labels)
                 && !is_proven
@@ -205,7 +205,7 @@ pub fn quality(advantage: PairedAdvantage, margin: f64, alpha: Alpha) -> TestRes
 
 /// The number of labels with which an equal model passes at least 80% of the time, if the stable version's
 /// metric has this standard error on this many `labels`. It takes the errors of the two versions to be
-/// independent, so fewer usually do.
+/// independent. They are usually correlated, and then fewer labels are enough.
 #[must_use]
 pub fn labels_needed(standard_error: f64, labels: u64, margin: f64, alpha: Alpha) -> u64 {
     let z = normal_upper_quantile(alpha.get() / 2.0) + normal_upper_quantile(MISSES);

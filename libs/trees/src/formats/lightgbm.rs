@@ -53,7 +53,7 @@ impl<'a> Section<'a> {
 /// The file is corrupt, or uses something that only LightGBM itself can run.
 pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
     let text = str::from_utf8(bytes).map_err(|_| unsupported("its text is not UTF-8"))?;
-    // Releases before 2.2 go from the last tree to the importances.
+    // Releases before 2.2 write no `end of trees` line, so their trees end where the feature importances begin.
     let early_end =
         || if text.contains("\nversion=v2") { text.split_once("\nfeature importances:") } else { None };
     let (model, trailer) =
@@ -86,7 +86,7 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
         })?;
     }
     let (mut link, mut factor) = parse_objective(header.text("objective"))?;
-    // The forests of those early releases apply the link function to their leaves in training.
+    // In a random forest from a release before 2.2, the link function has already been applied to the leaves.
     let has_linked_leaves =
         header.0.contains_key("average_output") && link != Link::Identity && !text.contains("\nend of trees");
     if has_linked_leaves {
@@ -99,14 +99,15 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
     let scores = (0..outputs).map(|sum| Score { base: 0.0, sum, factor }).collect();
     let Forest { roots, splits, weights, .. } = forest;
     let line = |start: &str| trailer.lines().rev().find_map(|line| line.strip_prefix(start));
+    // The file does not say which feature each list of pandas categories belongs to, so that has to be inferred.
     let lists = line(PANDAS_LINE).map_or_else(|| Ok(Vec::new()), pandas_lists)?;
     let infos: Vec<&str> = header.text("feature_infos").split(' ').take(feature_count).collect();
     let coded_features = categorical_features(line("[categorical_feature: ").unwrap_or_default(), &infos);
     let pairs = likely_pairs(&coded_features, &lists, &infos);
     let is_certain = pairs.as_ref().is_some_and(|pairs| !has_ambiguous_match(pairs, &infos));
     let categories = pairs.unwrap_or_default();
-    // The categories come last. Before them, every release since 2.2 writes its parameters, unless it has none because
-    // it loaded an older file.
+    // The pandas line is optional and comes last. A file without it counts as truncated if it ends within that line's
+    // key, or if it also lacks the parameters. Releases since 2.2 write those, unless they loaded an older file.
     let last_line = trailer.rsplit('\n').next().unwrap_or_default();
     let is_truncated = line(PANDAS_LINE).is_none()
         && (!has_parameters && header.text("version") != "v2"
@@ -163,8 +164,8 @@ fn pandas_lists(json: &str) -> Result<Vec<CategoryValues>, TreeError> {
     })
 }
 
-/// Releases before 3.0 leave the parameter empty. The codes that a feature had in training, such as `-1:0:2:1`, also
-/// show that it is categorical, because numbers have a range in brackets.
+/// Returns the features in the `categorical_feature` parameter. Releases before 3.0 leave it empty, so a feature also
+/// counts if its entry in `infos` is a list of codes, such as `-1:0:2:1`, instead of a range, such as `[0:9.5]`.
 fn categorical_features(parameter: &str, infos: &[&str]) -> Vec<usize> {
     let named = parameter.trim_end_matches(']').split(',').map_while(|feature| feature.parse().ok());
     let has_codes =
@@ -236,7 +237,7 @@ impl Forest {
         let boundaries: Vec<usize> = tree.list("cat_boundaries")?;
         let words: Vec<u32> = tree.list("cat_threshold")?;
         let mut has_parent = vec![false; count];
-        // A negative child is the complement of a leaf's index.
+        // A negative child is the bitwise complement of a leaf's index.
         let mut next = |child: i32| match usize::try_from(child) {
             Err(_) if !child as usize <= count => Ok(Branch::Leaf(first_leaf + !child as usize)),
             Ok(split) if split < count => {

@@ -70,14 +70,15 @@ impl<'de> Reader<'de> {
         end: u8,
         visit: impl FnOnce(&mut Items<'_, 'de>) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        // The optional header gives the type of all items after `$`, and their number after `#`.
         let marker = if self.skip(b'$') { Some(self.marker()?) } else { None };
-        let left = if self.skip(b'#') { Some(self.length()?) } else { None };
+        let remaining = if self.skip(b'#') { Some(self.length()?) } else { None };
         self.nesting += 1;
-        // Items that take no bytes would let a small file expand to billions of them.
+        // Items that take no bytes (null, true and false) would let a small file expand to billions of them.
         if self.nesting > NESTING_MAX || matches!(marker, Some(b'Z' | b'T' | b'F')) {
             return Err(Error::custom("it is not nested as XGBoost nests its models"));
         }
-        let mut items = Items { reader: self, marker, left, end };
+        let mut items = Items { reader: self, marker, remaining, end };
         let value = visit(&mut items)?;
         if items.has_next() {
             return Err(Error::custom("a list has too many items"));
@@ -91,19 +92,19 @@ struct Items<'a, 'de> {
     reader: &'a mut Reader<'de>,
     /// The type of all items, if the header states one.
     marker: Option<u8>,
-    /// `None` if the byte `end` follows the last item.
-    left: Option<usize>,
+    /// The number of unread items. `None` if the header has no count, and the byte `end` follows the last item.
+    remaining: Option<usize>,
     end: u8,
 }
 
 impl<'de> Items<'_, 'de> {
     /// Returns whether another item follows, and counts it as read.
     fn has_next(&mut self) -> bool {
-        if self.left.is_none() && self.reader.skip(self.end) {
-            self.left = Some(0);
+        if self.remaining.is_none() && self.reader.skip(self.end) {
+            self.remaining = Some(0);
         }
-        let has_next = self.left != Some(0);
-        self.left = self.left.map(|left| left.saturating_sub(1));
+        let has_next = self.remaining != Some(0);
+        self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(1));
         has_next
     }
 

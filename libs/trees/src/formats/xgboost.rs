@@ -18,7 +18,7 @@ const NEWEST_TESTED: Release = (3, 4);
 /// Earlier releases do not store the number of trees per iteration, only the tree limit `best_ntree_limit`.
 const PARALLEL_TREES_SINCE: Release = (1, 6);
 const SORTED_QUANTILES_SINCE: Release = (3, 4);
-/// Earlier releases count the offsets of categories in characters, and store only that many bytes.
+/// Earlier releases measure category names in characters instead of bytes, which truncates names that are not ASCII.
 const BYTE_OFFSETS_SINCE: Release = (3, 4);
 /// XGBoost's numbers for the unsigned types of categories.
 const UINT8: i64 = 10;
@@ -149,7 +149,7 @@ enum Flag {
 /// The file is corrupt, or uses something that only XGBoost itself can run.
 pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
     let file = parse::<File>(bytes);
-    // A later release may have another layout, which is no sign of damage.
+    // The version is checked even if parsing failed, so that a later release's layout is not reported as corrupt.
     let version = match &file {
         Ok(file) => file.version.clone(),
         Err(error) => parse::<Version>(bytes).map_err(|_| error.clone())?.version,
@@ -198,6 +198,7 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
     let labels = labels.ok().flatten();
     let sorts_scores =
         release >= SORTED_QUANTILES_SINCE && objective.name == "reg:quantileerror" && outputs > 1;
+    // The reasons why this model's predictions may differ from those of earlier Starling releases.
     let corrections = [
         (last != best_iteration, "it now uses all trees of its forest"),
         (labels.is_some(), "it now answers with the labels that its file stores"),
@@ -223,7 +224,7 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
     ensemble.initial_sums = bases.into_iter().map(|base| f64::from(to_margin(base))).collect();
     let mut categories = Vec::new();
     let mut coded_features = Vec::new();
-    // In a matrix without names, categories are their own codes.
+    // The type `c` marks a categorical feature. A model without feature names takes the codes, and needs no mapping.
     let types = feature_types.iter().enumerate().take(feature_names.as_ref().map_or(0, Vec::len));
     for (feature, _) in types.filter(|(_, kind)| *kind == "c") {
         match model.cats.enc.get(feature).filter(|encoding| !encoding.values.is_empty()) {
@@ -245,11 +246,11 @@ pub fn read_xgboost(bytes: &[u8]) -> Result<Booster, TreeError> {
         missing,
         correction: corrections.into_iter().find_map(|(applies, reason)| applies.then_some(reason)),
         mismatch_reason,
-        warning: (release > NEWEST_TESTED).then(|| untested(release)),
+        warning: (release > NEWEST_TESTED).then(|| untested_release_warning(release)),
     })
 }
 
-fn untested((major, minor): Release) -> String {
+fn untested_release_warning((major, minor): Release) -> String {
     let (tested_major, tested_minor) = NEWEST_TESTED;
     format!(
         "XGBoost {major}.{minor} saved this model, and the native engine is tested up to XGBoost \
@@ -294,7 +295,7 @@ fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TreeError> {
     })
 }
 
-/// XGBoost writes `NaN` and `Infinity`, which JSON does not have.
+/// Replaces `NaN` and `Infinity`, which XGBoost writes although JSON does not allow them.
 fn without_nan(mut json: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(json.len());
     let mut is_in_string = false;
@@ -444,7 +445,7 @@ impl Forest {
         }
         let width = parameter::<usize>(&tree.tree_param, "size_leaf_vector")?.unwrap_or(1);
         let mut is_visited = vec![false; nodes];
-        // Each entry has a node, and the split and side that lead to it.
+        // Each entry has a node, the index of its parent split, and whether it is that split's `passed` branch.
         let mut pending = vec![(0, None::<(usize, bool)>)];
         while let Some((node, parent)) = pending.pop() {
             let node = usize::try_from(node).ok().filter(|node| *node < nodes);

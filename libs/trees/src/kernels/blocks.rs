@@ -41,7 +41,7 @@ struct ByteSplit {
     /// Index of the tested byte column: twice the table's index, plus one for the copy in which missing values have
     /// the largest bin. The columns of [`SetTables`] follow those of the bin tables.
     column: u32,
-    /// The bits of the column that count: all of a bin, or the one of a set.
+    /// The bits of the column to test: all eight for a bin, or the single bit that marks membership in a category set.
     mask: u8,
     bin: i8,
     position: u8,
@@ -52,11 +52,12 @@ struct ByteSplit {
 #[derive(Debug)]
 struct ByteTree {
     has_sets: bool,
-    /// A symmetric tree has only these, one for each level. They move a row regardless of its position.
+    /// In a symmetric tree, all splits of a level have the same test. Such a tree has only this list, with one split
+    /// for each level, which moves a row regardless of its position.
     level_splits: Vec<ByteSplit>,
-    /// In pre-order.
+    /// The splits that have another split as a child, in pre-order.
     upper_splits: Vec<ByteSplit>,
-    /// The splits between two leaves. They come last, and cost less because their step is 1.
+    /// The splits whose children are both leaves. They come last, and cost less because their step is 1.
     last_splits: Vec<ByteSplit>,
 }
 
@@ -148,6 +149,7 @@ impl<F: Float> Blocks<F> {
         bins: &mut [Bytes],
         sums: &mut [[F; BLOCK_ROWS]],
     ) {
+        // Fills the byte columns. Each table has two: missing values are lowest in `low` and highest in `high`.
         let mut keys = [F::Key::default(); BLOCK_ROWS];
         let (limit_columns, set_columns) = bins.split_at_mut(self.bin_columns);
         let mut pairs = limit_columns.as_chunks_mut::<2>().0.iter_mut();
@@ -163,6 +165,7 @@ impl<F: Float> Blocks<F> {
                 }
             }
         }
+        // Finds each row's leaf in each tree, and adds that leaf's values.
         for (tree, tables) in self.trees.iter().zip(&leaves.tables) {
             let reached = if tree.has_sets {
                 leaves_reached::<true>(tree, bins)

@@ -76,7 +76,7 @@ pub(super) fn flatten<F: Float>(ensemble: &Ensemble) -> Result<Flat<'_, F>, Tree
     for root in &ensemble.roots {
         let mut tree = FlatTree::<F::Key> { splits: Vec::new(), depth: 0 };
         let mut reached = Vec::new();
-        // Each entry has a node, its depth, and the split and side that lead to it.
+        // Each entry has a node, its depth, and the split and side (0 for left, 1 for right) that lead to it.
         let mut pending = vec![(*root, 0, None::<(usize, usize)>)];
         while let Some((next, depth, parent)) = pending.pop() {
             let index = tree.splits.len();
@@ -85,7 +85,7 @@ pub(super) fn flatten<F: Float>(ensemble: &Ensemble) -> Result<Flat<'_, F>, Tree
                 let is_leaf = matches!(next, Branch::Leaf(_));
                 tree.splits[parent].branches[side] =
                     if is_leaf { Branch::Leaf(first_leaf) } else { Branch::Split(index) };
-                // The right branch comes last.
+                // Both children set this. The right one is visited last, so its value remains.
                 tree.splits[parent].right_leaf = first_leaf;
             }
             tree.depth = tree.depth.max(depth);

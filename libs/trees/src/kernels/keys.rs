@@ -106,7 +106,7 @@ pub(super) enum Encoding {
     Code {
         truncates_negative: bool,
     },
-    /// Members of a list of numbers, given by their bits, are above [`BELOW_ALL`].
+    /// The key is above [`BELOW_ALL`] if the value is one of these numbers, which are stored as the bits of an `f64`.
     OneOf(Vec<u64>),
 }
 

@@ -42,7 +42,7 @@ impl InstructionSet {
             #[cfg(target_arch = "x86_64")]
             (Level::Avx2, is_x86_feature_detected!("avx2")),
         ];
-        levels.into_iter().filter(|(_, is_there)| *is_there).map(|(level, _)| Self(level)).collect()
+        levels.into_iter().filter(|(_, is_supported)| *is_supported).map(|(level, _)| Self(level)).collect()
     }
 
     pub fn name(self) -> &'static str {
@@ -107,7 +107,7 @@ impl Scorer {
         }
     }
 
-    /// A call of [`Self::score`] with fewer rows than these takes longer for each row.
+    /// The number of rows that [`Self::score`] processes at once. Smaller batches take longer for each row.
     pub(crate) fn block_rows(&self) -> usize {
         match &self.kernels {
             ByPrecision::Single(kernels) => kernels.block_rows(),
@@ -126,7 +126,7 @@ impl Scorer {
         }
     }
 
-    /// Sets the value of each column for [`Self::score_sparse`].
+    /// Sets the baseline, which is the value that [`Self::score_sparse`] uses for each column that a row leaves out.
     pub(crate) fn set_baseline(&mut self, values: &[f64]) {
         match &mut self.kernels {
             ByPrecision::Single(kernels) => kernels.set_baseline(values),
@@ -162,6 +162,7 @@ impl<F: Float> Kernels<F> {
         Ok(Self {
             walk: WalkKernel::new(&trees, &sets),
             blocks: Blocks::new(&trees, &sets, sources.len()),
+            // The estimated break-even point: a block visits every split, and a walk one per level for each row.
             block_rows_min: 8 + 2 * splits / levels.max(1),
             initial_sums: ensemble.initial_sums.iter().map(|sum| F::round(*sum)).collect(),
             scores: ensemble.scores.clone(),

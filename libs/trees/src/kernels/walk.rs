@@ -19,7 +19,7 @@ const SHALLOW_LEVELS: u32 = 8;
 const MANY_ROWS: usize = 64;
 /// Rows that go down one tree in step.
 const GROUP_ROWS: usize = 16;
-/// The rows would visit only a small part of a larger tree, so it is not read ahead.
+/// A tree with more nodes per row than this is not prefetched, because the rows visit only a small part of it.
 const PREFETCHED_NODES_PER_ROW: usize = 16;
 /// Maximum number of rows that pass through one tree before the next tree is loaded. All nodes go through the
 /// cache for each such block of rows.
@@ -117,7 +117,7 @@ impl<F: Float> WalkKernel<F> {
         self.add_keys(leaves, &row_keys::<F>(sources, columns, rows.clone()), rows.len(), sums);
     }
 
-    /// The same for keys as [`row_keys`] gives them.
+    /// Like [`Self::add`], but takes the rows as keys, in the layout that [`row_keys`] returns.
     pub(super) fn add_keys(&self, leaves: &Leaves<F>, keys: &[F::Key], rows: usize, sums: &mut [F]) {
         let width = keys.len() / rows.max(1);
         let add_leaf = |tree: usize, row: usize, node: u32| {
@@ -254,7 +254,7 @@ fn packed(sets: &[KeySet<'_>]) -> (Vec<SetBits>, Vec<u64>) {
     (set_locations, bits)
 }
 
-/// A key twice: with a missing value as the smallest key and as the largest.
+/// Returns two copies of a key. A missing value is the smallest key in the first, and the largest in the second.
 pub(super) fn both_keys<F: Float>(key: F::Key) -> [F::Key; 2] {
     [key, if key == F::Key::default() { F::KEY_MAX } else { key }]
 }

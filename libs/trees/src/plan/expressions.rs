@@ -247,14 +247,14 @@ impl Expression {
     pub(super) fn limits(&self) -> Vec<f64> {
         match &self.operation {
             Operation::Bin(edges) => floats(edges),
-            // Two columns are equal if both are 1.
+            // A comparison of two columns has no constant. Both get the value 1, so that they are tested when equal.
             operation if operation.is_comparison() => vec![self.constant().unwrap_or(1.0)],
             _ => Vec::new(),
         }
     }
 
-    /// The column that most likely caused the refusal of the result: one with a missing value if that was refused, and
-    /// otherwise the one with the largest number.
+    /// When a later step refuses this expression's result, returns the operand column that most likely caused it: one
+    /// with a missing value if the result was missing, and otherwise the one with the largest magnitude.
     pub(super) fn likely_cause(&self, kind: RefusalKind, chunk: &Chunk<'_>) -> usize {
         let rank = |block: &&Block| {
             let mut values = Vec::new();

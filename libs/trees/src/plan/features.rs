@@ -40,7 +40,7 @@ pub enum RefusalKind {
     UnknownCategory,
     /// A number that the integer type of its column cannot hold.
     NotInteger,
-    /// The user's code raises the fault with this index.
+    /// The user's code raises an error. The number is its index in the plan's list of such errors.
     Raised(u16),
     /// A number of which the model takes the logarithm.
     NotPositive,
@@ -83,9 +83,9 @@ pub(super) struct Block {
 pub(super) enum Source {
     /// One feature: the number in the column.
     Number,
-    /// One feature.
+    /// One feature: the table's value for the category in the column.
     Table(Table),
-    /// A feature for each of these terms.
+    /// A feature for each of these terms, which are indexes into the vocabulary of a text vectorizer.
     Terms { vectorizer: usize, terms: Vec<u32> },
 }
 
@@ -117,7 +117,7 @@ impl<'a> Value<'a> {
     }
 }
 
-/// Both zeros have the same key.
+/// Returns the bits of a number as a hash key. Adding zero turns -0 into 0, so that both have the same key.
 pub(super) fn number_key(number: f64) -> u64 {
     (number + 0.0).to_bits()
 }
@@ -174,7 +174,7 @@ impl Table {
     fn value(&self, slot: u32) -> f64 {
         // The table of an ordinal encoder has every slot at its own index.
         match self.others.get(slot as usize) {
-            Some((own, value)) if *own == slot => *value,
+            Some((stored_slot, value)) if *stored_slot == slot => *value,
             _ => self
                 .others
                 .binary_search_by_key(&slot, |(slot, _)| *slot)

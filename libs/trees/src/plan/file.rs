@@ -20,9 +20,9 @@ use super::text::{StoredVectorizer, Vectorizer};
 use super::{AddedColumnGroup, Computation, Plan, Projection};
 use crate::{Ensemble, Link, TreeError, invalid, unsupported};
 
-/// `format_of` in `plan_file.py` knows which parts need which format.
+/// The magic bytes and the newest format. `format_of` in `plan_file.py` decides which format a plan needs.
 const PLAN: Container = Container { magic: b"STARPLAN", format: 3 };
-/// Maximum number of input columns, and of added columns.
+/// Maximum number of input columns, and of added columns, which the plan computes from earlier ones.
 const COLUMNS_MAX: usize = 1 << 16;
 /// Maximum number of lookups, and of blocks of features of a predictor. Each takes up to 2 KiB during a call.
 const BLOCKS_MAX: usize = 1 << 18;
@@ -36,7 +36,7 @@ pub struct PlanFile {
     /// The library whose model it is, such as `XGBoost`.
     pub library: String,
     pub format: u32,
-    /// The trees of each member, in the order in which they run.
+    /// The trees of each member (a predictor with its features and steps), in the order in which the members run.
     pub(super) trees: Vec<Option<Ensemble>>,
 }
 
@@ -372,6 +372,7 @@ impl StoredJoin {
         let (Self::Sum(all_steps) | Self::SideBySide(all_steps)) = self;
         require(all_steps.len() == members.len(), "an output does not fit its predictors")?;
         let mut parts = Vec::new();
+        // `from` is a member's range within the model's scores, and `to` is its range within the joined values.
         let mut from = 0..0;
         let mut width = 0;
         for ((steps, member), link) in all_steps.into_iter().zip(members).zip(links) {

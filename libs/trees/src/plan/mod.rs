@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Each feature is made from one column, and an added column reads only earlier columns, so a plan needs no graph.
-//! In the plan of a whole function, each model adds columns too, and the last predictor only lists the results.
+//! A plan can also be traced from a user's function that calls models. Then each model's predictions are added
+//! columns, and the last predictor only passes on the function's results.
 //! A member is one predictor with its features and post-processing steps. A lookup maps categories to indexes.
 
 mod chunk;
@@ -68,7 +69,7 @@ pub struct Plan {
     vectorizers: Vec<Vectorizer>,
     /// In the order in which they are computed.
     added: Vec<AddedColumnGroup>,
-    /// Features that a step drops after it has checked their values.
+    /// Features that the pipeline validates and then drops. They are computed only to refuse the same rows as Python.
     checked: Features,
     model: Model,
 }
@@ -184,7 +185,7 @@ impl Plan {
         self.model.score(chunk, scores)
     }
 
-    /// Follows the refusal of an added column back to an input.
+    /// If the refused value is in an added column, blames the input column that most likely caused it.
     fn for_input(&self, refusal: Refusal, chunk: &Chunk<'_>) -> Refusal {
         let back = |column: usize, added: &AddedColumnGroup| match &added.computation {
             _ if !added.columns.contains(&column) => column,
@@ -205,8 +206,8 @@ impl Plan {
         self.model.members[0].features.blocks.iter().map(|block| block.column).collect()
     }
 
-    /// The features that the first member of such a plan makes of one row. The features of a refused value
-    /// are NaN.
+    /// The features that the first member makes of one row. The plan must have neither texts nor added columns. The
+    /// features of a refused value are NaN.
     pub fn features_of(&self, row: &[Value<'_>]) -> Vec<f64> {
         let slots: Vec<_> = self.lookups.iter().map(|lookup| lookup.slot(row[lookup.column]).ok()).collect();
         let number = |block: &Block| block.for_value(row[block.column], |lookup| slots[lookup]);
@@ -224,6 +225,7 @@ impl PlanFile {
         if !self.plan.vectorizers.is_empty() || !self.plan.added.is_empty() || output.join.is_some() {
             return None;
         }
+        // The steps must reduce to a constant factor followed by at most one link function.
         let mut factor = 1.0;
         let mut link = Link::Identity;
         for step in member.steps.iter().chain(&output.steps) {

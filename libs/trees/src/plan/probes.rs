@@ -35,8 +35,8 @@ pub struct Probes<'a> {
     pub words: Vec<&'a str>,
     /// Characters that are treated differently in such a text.
     pub characters: Vec<char>,
-    /// Whether the column is mixed with other columns in such a way that a huge number gives no comparable
-    /// prediction.
+    /// Whether the column is summed with others, as in a projection or a distance. A huge value then makes the
+    /// prediction depend on rounding errors, so it cannot be compared with Python's.
     pub is_mixed: bool,
     /// The category lookups that read the column, each with its index in the plan.
     lookups: Vec<(usize, &'a Lookup)>,
@@ -81,10 +81,13 @@ impl PlanFile {
             columns[vectorizer.column].words.extend(words);
             columns[vectorizer.column].characters.extend(characters);
         }
+        let no_values = |_feature: usize| Vec::<f64>::new();
         for projection in self.plan.projections() {
-            add_features(&mut columns, &projection.features, true, |_| Vec::new(), |_| Vec::new());
+            let is_mixed = true;
+            add_features(&mut columns, &projection.features, is_mixed, no_values, no_values);
         }
-        add_features(&mut columns, &self.plan.checked, false, |_| Vec::new(), |_| Vec::new());
+        let is_mixed = false;
+        add_features(&mut columns, &self.plan.checked, is_mixed, no_values, no_values);
         for (member, trees) in self.plan.all_members().zip(&self.trees) {
             let mut thresholds = vec![Vec::new(); if trees.is_some() { member.features.len() } else { 0 }];
             for split in trees.iter().flat_map(|trees| &trees.splits) {
@@ -105,7 +108,7 @@ impl PlanFile {
     }
 }
 
-/// The functions give the thresholds and the typical values of a feature.
+/// Adds probes to the columns that `features` read. `thresholds` and `typical` take the index of a feature.
 fn add_features<'a>(
     columns: &mut [Probes<'a>],
     features: &'a Features,
@@ -145,7 +148,8 @@ fn add_operands<'a>(columns: &mut [Probes<'a>], expression: &'a Expression, resu
         probes.is_mixed |= result_probes.is_mixed;
         let undo =
             |results: &[f64]| Vec::from_iter(results.iter().filter_map(|it| expression.undo(index, *it)));
-        // After an inexact function, a row that aims at a tree's threshold would fail a sound plan.
+        // An inexact operation may round differently in Python. A value right at a tree's threshold could then take
+        // the other branch, and a correct plan would fail the comparison.
         if block.ops.iter().all(|op| op.is_exact()) {
             probes.numbers.extend(inputs_for(block, undo(&result_probes.numbers)));
         }
@@ -155,7 +159,7 @@ fn add_operands<'a>(columns: &mut [Probes<'a>], expression: &'a Expression, resu
         let mut limits = undo(&result_probes.limits);
         let is_only_column = expression.blocks().count() == 1;
         if !limits.is_empty() && !is_only_column {
-            // With one of these, the other operand reaches the limit.
+            // The other operand's probes reach the limit only if this one is neutral: 0 in a sum, or 1 in a product.
             limits.extend([0.0, 1.0]);
         }
         limits.extend(expression.limits());

@@ -24,7 +24,8 @@ pub struct RefusalSite {
     pub kind: RefusalKind,
 }
 
-/// How the operands of a comparison relate in one row. A bin compares with the edges around it, and `where` with zero.
+/// A side: how the operands of a comparison relate in one row. A `Bin` operation compares its operand with the edges
+/// around it, and a `Where` compares its condition with zero.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct ComparisonOutcome {
     column: usize,
@@ -48,7 +49,7 @@ pub struct BranchCoverage<'a> {
     taken: HashSet<ComparisonOutcome>,
     /// For each column, whether a selected row uses it.
     is_entered: Vec<bool>,
-    /// For each column, whether it matters in every row, because a feature or no other expression reads it.
+    /// For each column, whether it counts as used in every row: either a feature reads it, or no expression does.
     is_result: Vec<bool>,
 }
 
@@ -111,7 +112,7 @@ impl<'a> BranchCoverage<'a> {
         }
     }
 
-    /// Selects among a few rows. It skips those that the plan refuses.
+    /// Adds to `selected` each of these rows that takes a new side, unless the plan refuses the row.
     ///
     /// # Errors
     /// A row is refused before all expressions are computed. No row is selected then.
@@ -153,6 +154,7 @@ impl<'a> BranchCoverage<'a> {
             expression.read_operands(chunk, &mut operands)?;
             let results = chunk.numbers(column);
             for (row, (sides, is_used)) in sides.iter_mut().zip(&mut is_used).enumerate() {
+                // An operand is used if the result is used, and the operand can affect it in this row.
                 let is_true = |operand: usize| operands[operand][row] != 0.0;
                 for (index, operand) in expression.operands.iter().enumerate() {
                     let Some(block) = operand.block() else { continue };

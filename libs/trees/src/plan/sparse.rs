@@ -27,7 +27,7 @@ pub(super) struct Features {
     term_features: Vec<(usize, Groups<(u32, u32)>)>,
 }
 
-/// The features that read one lookup, after their operations.
+/// The precomputed values of the sparse features that depend on one category lookup, indexed by category.
 #[derive(Debug)]
 pub(super) struct InvertedTables {
     pub lookup: usize,
@@ -113,7 +113,7 @@ impl Features {
         self.computed.iter().map(|(feature, block)| (*feature as usize, &self.blocks[*block]))
     }
 
-    /// Appends the entries of all other features of a row, in any order.
+    /// Appends the entries of a row's sparse features (categories and terms), in any order.
     pub(super) fn push_sparse(
         &self,
         chunk: &Chunk<'_>,
@@ -163,7 +163,7 @@ impl Features {
         Ok(())
     }
 
-    /// Gives all features of each row.
+    /// Calls `take` for each row, with the values of all features.
     pub(super) fn for_each_dense_row(
         &self,
         chunk: &Chunk<'_>,

@@ -129,7 +129,7 @@ impl Step {
         }
     }
 
-    /// The link function that the step is, apart from rounding.
+    /// The link function that is equivalent to this step apart from rounding, if there is one.
     pub(super) fn as_link(&self) -> Option<Link> {
         match self {
             Self::Linked(link) => Some(*link),
@@ -150,7 +150,7 @@ impl Step {
     }
 
     fn apply(&self, numbers: &mut Vec<f64>, width: usize) {
-        fn each(numbers: &mut [f64], change: impl Fn(f64) -> f64) {
+        fn map_in_place(numbers: &mut [f64], change: impl Fn(f64) -> f64) {
             numbers.iter_mut().for_each(|number| *number = change(*number));
         }
         match self {
@@ -159,17 +159,17 @@ impl Step {
             Self::Logistic => Link::Logistic.apply(numbers),
             Self::Softmax => numbers.chunks_mut(width).for_each(|row| Link::Softmax.apply(row)),
             Self::Exp => Link::Exp.apply(numbers),
-            Self::LogisticSingle => each(numbers, |x| (1.0 / ((-x as f32).exp() + 1.0)).into()),
+            Self::LogisticSingle => map_in_place(numbers, |x| (1.0 / ((-x as f32).exp() + 1.0)).into()),
             Self::SoftmaxSingle => numbers.chunks_mut(width).for_each(softmax_single),
-            Self::ToSingle => each(numbers, |x| (x as f32).into()),
-            Self::Multiply(Number(factor)) => each(numbers, |x| x * factor),
-            Self::Divide(Number(divisor)) => each(numbers, |x| x / divisor),
+            Self::ToSingle => map_in_place(numbers, |x| (x as f32).into()),
+            Self::Multiply(Number(factor)) => map_in_place(numbers, |x| x * factor),
+            Self::Divide(Number(divisor)) => map_in_place(numbers, |x| x / divisor),
             Self::WithComplement => {
                 *numbers = numbers.iter().flat_map(|share| [1.0 - share, *share]).collect()
             }
             Self::Normalize => numbers.chunks_mut(width).for_each(|row| {
                 let sum: f64 = row.iter().sum();
-                each(row, |x| if sum == 0.0 { 1.0 / width as f64 } else { x / sum });
+                map_in_place(row, |x| if sum == 0.0 { 1.0 / width as f64 } else { x / sum });
             }),
             Self::Calibrate(calibrators) => {
                 let pairs = numbers.iter_mut().zip(calibrators.iter().cycle());
@@ -179,17 +179,17 @@ impl Step {
             Self::Slice(start, end) => {
                 self.replace_rows(numbers, width, |row, kept| kept.copy_from_slice(&row[*start..*end]))
             }
-            Self::Above(Number(limit)) => each(numbers, |x| (x > *limit).into()),
-            Self::AtLeast(Number(limit)) => each(numbers, |x| (x >= *limit).into()),
+            Self::Above(Number(limit)) => map_in_place(numbers, |x| (x > *limit).into()),
+            Self::AtLeast(Number(limit)) => map_in_place(numbers, |x| (x >= *limit).into()),
             Self::Best => *numbers = numbers.chunks(width).map(|row| best_class(row) as f64).collect(),
-            Self::Add(Number(term)) => each(numbers, |x| x + term),
+            Self::Add(Number(term)) => map_in_place(numbers, |x| x + term),
             Self::OneHot(_) => self.replace_rows(numbers, width, |index, classes| {
-                classes.get_mut(index[0] as usize).into_iter().for_each(|own| *own = 1.0);
+                classes.get_mut(index[0] as usize).into_iter().for_each(|indicator| *indicator = 1.0);
             }),
             Self::Posterior => numbers.chunks_mut(width).for_each(|row| {
                 let largest = row.iter().copied().fold(f64::NEG_INFINITY, f64::max);
                 let total = row.iter().map(|x| (x - largest).exp()).sum::<f64>().ln() + largest;
-                each(row, |x| (x - total).exp());
+                map_in_place(row, |x| (x - total).exp());
             }),
             Self::Votes => self.replace_rows(numbers, width, class_pairs::vote),
             Self::OneVersusRest => self.replace_rows(numbers, width, class_pairs::one_versus_rest),

@@ -71,7 +71,7 @@ pub async fn connect_to_any(servers: &str) -> Result<(String, Channel), ClientEr
 }
 
 /// The kernel accepts connections for a process that is frozen, so only a response shows that the node works.
-/// A refusal is a response too.
+/// An error status from the node counts as a response. A status with a `source` is a transport error, and does not.
 async fn require_response(server: String, channel: Channel) -> Result<(), ClientError> {
     let mut client = GrpcInferenceServiceClient::new(channel);
     let reason = match tokio::time::timeout(RESPONSE_TIMEOUT, client.server_live(ServerLiveRequest {})).await
@@ -85,14 +85,14 @@ async fn require_response(server: String, channel: Channel) -> Result<(), Client
 
 async fn connect_to(server: String) -> Result<Channel, ClientError> {
     let mut credentials = UserAuth::new(&server)?;
-    if credentials.token.is_none() && server.starts_with(HTTPS) && has_joined_since(&server).await {
+    if credentials.token.is_none() && server.starts_with(HTTPS) && has_joined_login_cluster(&server).await {
         credentials = UserAuth::new(&server)?;
     }
     connect_with(&server, &credentials).await
 }
 
 /// Whether a server that the login does not list has joined the login's cluster in the meantime.
-async fn has_joined_since(server: &str) -> bool {
+async fn has_joined_login_cluster(server: &str) -> bool {
     let lookup = async {
         let login = Login::read().ok()??;
         let credentials = login.clone().credentials().ok()?;

@@ -118,10 +118,11 @@ impl Login {
     /// If the file with the cluster's secret can be read, derives the token from it again.
     pub fn credentials(self) -> Result<UserAuth, ClientError> {
         let secrets = self.secret_file.as_ref().and_then(|file| fs::read_to_string(file).ok());
+        let is_explicit = true;
         let (mut credentials, certificates) =
             match secrets.and_then(|text| ClusterSecret::read_all(&text).ok()) {
-                // The stored authority may belong to an older secret.
-                Some(secrets) => (UserAuth::from_secrets(&secrets, true)?, self.ca),
+                // `self.authority` is left out, because it may belong to an older secret.
+                Some(secrets) => (UserAuth::from_secrets(&secrets, is_explicit)?, self.ca),
                 None => {
                     let credentials = UserAuth { token: Some(self.token), ..UserAuth::default() };
                     (credentials, self.authority + &self.ca)
@@ -137,8 +138,8 @@ impl Login {
     }
 }
 
-/// Returns the authorities of all secrets in the file. While the secret is changed, nodes may have
-/// certificates from either.
+/// Returns the authorities of all secrets in the file. While the secret is being rotated, nodes may have
+/// certificates from the old one or the new one.
 pub fn authorities(secrets: &[ClusterSecret]) -> Result<Vec<Authority>, ClientError> {
     let made = secrets.iter().map(authority).collect::<Result<_, _>>();
     made.map_err(|error| ClientError::Local(error.to_string()))

@@ -29,7 +29,7 @@ const KEY_PLACEHOLDER: &str = "example-id";
 
 pub struct Example<'a> {
     schema: &'a RequestSchema,
-    /// The version's sample, with an input for each field instead of a named matrix.
+    /// The version's sample. A matrix with named columns is split into one input per column.
     sample: Vec<Input>,
     /// Indices into `sample`, by name.
     indexes: HashMap<String, usize>,
@@ -103,6 +103,7 @@ impl<'a> Example<'a> {
             (field.name.clone(), self.values(field, row_shape, to_json))
         };
         let row: ExampleRow = self.fields().map(entry).collect();
+        // The row is valid only if the server's parser reads it back with the same shapes.
         let body = Value::Object(row.iter().cloned().collect()).to_string();
         let read = json_rows::read(body.as_bytes(), self.schema, Dialect::Predict).ok()?;
         let keeps_its_shape = |input: &InferInputTensor| {
@@ -122,7 +123,7 @@ impl<'a> Example<'a> {
         !self.has_files() && !self.fields().any(|field| field.data_type.is_some_and(DataType::is_half))
     }
 
-    /// Asks the reader to replace the placeholders for lookup keys; `None` if there are none.
+    /// A note that asks the user to replace the placeholders for lookup keys; `None` if there are none.
     pub fn key_note(&self) -> Option<String> {
         let has_placeholder = self.fields().any(|field| field.is_lookup_key && self.sampled(field).is_none());
         has_placeholder.then(|| "Replace the example id with one that your feature store has.".to_owned())

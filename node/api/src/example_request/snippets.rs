@@ -15,7 +15,7 @@ pub struct SnippetTarget<'a> {
     /// Scheme, host and port of a node's REST API, such as `http://localhost:8000`.
     pub origin: &'a str,
     pub model: &'a str,
-    /// A label; `None` leaves the choice to the traffic split.
+    /// The version's label; `None` leaves the choice to the traffic split.
     pub version: Option<&'a str>,
     pub needs_token: bool,
     /// False for a node of a release without `:predict`.
@@ -153,7 +153,7 @@ impl SnippetTarget<'_> {
         self.python_sending(url, body, "json.dumps(body).encode()")
     }
 
-    /// `data` are the arguments of the request after its address.
+    /// `body` is a Python expression. `data` is the code for the arguments of `urllib.request.Request` after the URL.
     fn python_sending(&self, url: &str, body: &str, data: &str) -> String {
         let modules = [("json", true), ("os", self.needs_token || self.has_tls()), ("ssl", self.has_tls())];
         let modules: Vec<&str> =
@@ -164,7 +164,7 @@ impl SnippetTarget<'_> {
             format!("request = urllib.request.Request({}, {data})", string(url)),
         ];
         if self.needs_token {
-            // Python's error for a header with a line break quotes the header.
+            // White space is removed, because Python's error for a line break in a header would reveal the token.
             lines.push(r#"token = "".join(os.environ["STARLING_TOKEN"].split())"#.to_owned());
             lines.push(r#"request.add_header("Authorization", "Bearer " + token)"#.to_owned());
         }
@@ -203,7 +203,7 @@ fn string(text: &str) -> String {
     for letter in text.chars() {
         match letter {
             '"' => written.push_str("\\\""),
-            // The shell fish reads two backslashes as one, even between single quotes.
+            // A backslash gets a `\u` escape, because the fish shell reads `\\` as one even between single quotes.
             _ if !matches!(letter, '\'' | '\\')
                 && (letter.is_alphanumeric() || matches!(letter, ' '..='~')) =>
             {

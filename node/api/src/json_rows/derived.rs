@@ -31,7 +31,7 @@ pub(super) struct Derived {
     pub nested_problem: Option<RequestError>,
 }
 
-/// The values of each field of the schema, with their rows.
+/// The values of each field of the schema, each with its row index.
 struct Cells<'s, 'j> {
     schema: &'s RequestSchema,
     by_field: Vec<Vec<(usize, Json<'j>)>>,
@@ -103,7 +103,8 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
     }
 }
 
-/// Adds the model's parameters to the request. Returns whether the envelope has nothing else but its rows.
+/// Adds the model's parameters to the request. Returns whether nothing was dropped, which means that the envelope (the
+/// object around the rows) has only the rows and these parameters.
 fn keep_parameters(envelope: Json<'_>, request: &mut ModelInferRequest) -> bool {
     let mut known_entries = 1;
     for parameters in ["params", "parameters"].into_iter().filter_map(|key| value_at(envelope, key)) {
@@ -113,7 +114,8 @@ fn keep_parameters(envelope: Json<'_>, request: &mut ModelInferRequest) -> bool 
             known_entries += 1;
         }
     }
-    // A service may have its own meaning for these, so they must not fail the request.
+    // Starling's own parameters are dropped. A remote service may use the same names with another meaning, and then
+    // their values must not fail the request.
     let count = request.parameters.len();
     request.parameters.retain(|name, _| !is_for_server(name) && name != FACTORS_REQUEST_PARAMETER);
     request.parameters.len() == count && envelope.entries().nth(known_entries).is_none()
@@ -140,7 +142,7 @@ impl<'j> Cells<'_, 'j> {
     }
 
     fn add(&mut self, row: usize, name: &str, value: Json<'j>, depth: usize) {
-        // The main version may spell the input of its service differently.
+        // The name must match some field exactly. It may then resolve to the main version's spelling of that field.
         let index = self.schema.position(name).and_then(|_| self.schema.resolve_name(name));
         match index.map(|position| &mut self.by_field[position]) {
             Some(values) if values.last().is_none_or(|(last, _)| *last < row) => values.push((row, value)),

@@ -18,7 +18,8 @@ use super::{Dialect, lenient, shortened};
 /// Maximum number of names that an error lists.
 const LISTED_MAX: usize = 40;
 
-/// Assigns the fields of a message to inputs and copies. Messages with the same names in the same order share it.
+/// Says which fields of a message feed which inputs, and which are copied to the output. Messages with the same field
+/// names in the same order share a layout.
 #[derive(Debug)]
 pub struct MessageLayout {
     /// In the order of the schema.
@@ -30,7 +31,7 @@ pub struct MessageLayout {
 /// The fields of a message that make one tensor.
 #[derive(Debug)]
 pub struct Feed {
-    /// Index among the fields of the schema, followed by its matrices.
+    /// Index into the schema's fields, followed by its matrices, which are inputs with named columns.
     target: usize,
     /// Indexes of the message's fields. There are several only if a `--map` lists several fields.
     pub sources: Vec<usize>,
@@ -47,7 +48,8 @@ impl Feed {
     }
 }
 
-/// A message with a value that does not fit is refused if that value feeds the main version or a lookup.
+/// Whether the target is a matrix, a field of the main version or a lookup key. An invalid value for such a target
+/// fails the message, while one for another target is left out.
 fn is_needed(schema: &RequestSchema, target: usize) -> bool {
     schema.fields.get(target).is_none_or(|field| target < schema.main.field_count || field.is_lookup_key)
 }
@@ -72,8 +74,8 @@ fn targets(schema: &RequestSchema) -> impl Iterator<Item = usize> {
 }
 
 impl MessageLayout {
-    /// `maps` list fields with the input that they feed, and `keep` is `None` for all fields. If a name is repeated, its
-    /// last field counts.
+    /// Each entry of `maps` has message fields and the input that they feed. `keep` names the fields to copy to the
+    /// output, and `None` copies all. If the message repeats a name, the last occurrence is used.
     pub fn new(
         names: &[&str],
         schema: &RequestSchema,
@@ -110,7 +112,7 @@ impl MessageLayout {
             };
             mapped.push(target);
         }
-        let in_matrices = choose_forms(&mut feeds, schema, &mapped);
+        let in_matrices = choose_matrix_or_columns(&mut feeds, schema, &mapped);
         let is_missing = |(at, field): &(usize, &RequestField)| {
             field.presence == Presence::Required && !feeds.contains_key(at) && !in_matrices.contains(at)
         };
@@ -168,9 +170,9 @@ fn by_own_names(by_name: &BTreeMap<&str, usize>, schema: &RequestSchema) -> BTre
     feeds
 }
 
-/// Leaves either a matrix or its columns: the columns if the main version has all that it needs, unless the
-/// matrix is mapped. Returns the fields that a matrix represents.
-fn choose_forms(
+/// Keeps in `feeds` either a matrix or its separate columns. The columns win if the message has all those that the main
+/// version needs, unless `--map` names the matrix. Returns the column fields of the matrices that remain.
+fn choose_matrix_or_columns(
     feeds: &mut BTreeMap<usize, Vec<usize>>,
     schema: &RequestSchema,
     mapped: &[usize],

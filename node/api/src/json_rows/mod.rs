@@ -57,7 +57,7 @@ pub enum Dialect {
     Mlflow,
     /// `--input`. There are no envelopes, and an object has a value or a whole column for each field.
     CommandLine,
-    /// A message of a stream. A model without missing strings gets an empty one.
+    /// A message of a stream. A missing string becomes an empty one if the model does not accept missing strings.
     Message,
 }
 
@@ -121,8 +121,8 @@ pub fn read(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Result<Row
     Ok(RowsRequest { is_wrapped: true, ..read_rows(unwrapped.rows, schema, dialect)? })
 }
 
-/// Reads a bare list of objects without checking its syntax first. It leaves every error to the general path, where
-/// a syntax error in the last row wins over a wrong value in the first.
+/// Reads a bare list of objects without checking its syntax first. Returns `None` on any error, so that the
+/// general path reports it. That path reports a syntax error anywhere in the body before any invalid value.
 fn read_in_one_pass(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Option<RowsRequest> {
     if schema.envelope.is_some() || !matches!(dialect, Dialect::Predict | Dialect::Mlflow) {
         return None;
@@ -138,7 +138,8 @@ fn read_in_one_pass(body: &[u8], schema: &RequestSchema, dialect: Dialect) -> Op
 
 fn read_rows(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -> Result<RowsRequest, RequestError> {
     read_as_written(body, schema, dialect).or_else(|error| {
-        // The callers of a service keep their nested objects and bare values when a local version has replaced it.
+        // After a local version has replaced a remote service, callers still send the nested objects or bare values
+        // that the service took.
         let may_be_nested = matches!(dialect, Dialect::Predict | Dialect::Mlflow)
             && schema.ranking.is_none()
             && !schema.has_lookups()
@@ -172,7 +173,7 @@ fn read_as_written(
     as_rows.or_else(|error| {
         let has_list =
             dialect == Dialect::Predict && body.entries().any(|(_, value)| value.kind() == JsonKind::List);
-        // For a service, a list of another length is still one value.
+        // If the model has a remote service, a flat list for a vector field is one row's value and never a column.
         let is_one_value = |(name, value): Entry<'_>| {
             schema.field(&name).is_some_and(|field| field.shape.len() > 1)
                 && value.elements().next().is_none_or(|first| first.kind() != JsonKind::List)
@@ -211,8 +212,8 @@ fn read_json<'j>(
             }
         },
         (JsonKind::Object, _) => {
-            // An object with more entries has an unknown or repeated key, which is then among the entries taken
-            // here.
+            // Limits memory. A larger object has an unknown or repeated key within this many entries, so it still
+            // gets an error.
             let entries_max = schema.fields.len() + schema.matrices.len() + ENVELOPE_KEYS.len() + 1;
             let entries: Vec<Entry<'_>> = body.entries().take(entries_max).collect();
             // Together with other fields, a key may also be the input of a version other than the main one.
@@ -266,7 +267,7 @@ fn vector_input<'s>(list: Json<'_>, schema: &'s RequestSchema) -> Option<&'s str
         (_, _, [only]) => &only.name,
         _ => return None,
     };
-    // An input of any width also takes rows of one value.
+    // If the input's width is dynamic, the list counts as rows of one value, unless the remote service takes a vector.
     let service_takes_vector =
         schema.contract(schema.ordinal).is_some_and(|contract| contract.form == RequestForm::Vector);
     matches!(schema.input_type(name)?.1, [_, width] if *width > 1 || service_takes_vector)

@@ -20,12 +20,12 @@ pub(super) struct SentField<'s, 'j> {
     pub name: &'s str,
     /// The schema's description of the field; `None` for a matrix.
     pub described: Option<&'s RequestField>,
-    /// `None` if no version takes the field.
+    /// Collects the tensor's values. `None` if no version has the field as an input, or once `unread` is set.
     pub column: Option<JsonColumn<'s>>,
     /// The value of each row, for a pass-through field or a field without a column.
     pub values: Vec<Json<'j>>,
     pub rows: usize,
-    /// The rows that have left the field out, from 0.
+    /// The zero-based indexes of the rows that have left the field out.
     pub absent: Vec<usize>,
     /// Set if the field was sent as a complete tensor.
     pub shape: Option<Vec<i64>>,

@@ -31,14 +31,14 @@ const RESERVED_ROWS_MAX: usize = 1_024;
 pub(super) struct JsonTable<'s, 'j> {
     schema: &'s RequestSchema,
     dialect: Dialect,
-    /// One slot for each field of the schema, and then for each of its matrices.
+    /// One slot for each field of the schema, and then for each of its matrices (inputs with named columns).
     fields: Vec<Option<SentField<'s, 'j>>>,
     /// Number of fields that the request has.
     width: usize,
     /// Number of complete rows, and of the values that the next one has so far.
     rows: usize,
     values_in_row: usize,
-    /// Whether `add_as_matrix` took the rows.
+    /// Whether the fields were sent separately, and `add_as_matrix` has joined them into one matrix.
     has_joined_columns: bool,
     /// Whether a name feeds the field with exactly that spelling, even if it also matches a field of the main
     /// version.
@@ -145,7 +145,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         self.end_row()
     }
 
-    /// Returns `None` and changes nothing if the rows need the general path.
+    /// Fast path that writes the fields of each row straight into the model's matrix input. Returns `None` and changes
+    /// nothing if the rows need the general path.
     fn add_as_matrix(&mut self, add: impl FnOnce(&mut MatrixRows<'s, 'j>) -> Option<()>) -> Option<()> {
         let mut matrix = MatrixRows::new(self.schema, self.dialect)?;
         add(&mut matrix)?;
@@ -257,7 +258,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             .is_some_and(|ranking| value.kind() == JsonKind::List && is_items(&ranking.items))
     }
 
-    /// Whether the value is an object with fields, and not one with bytes.
+    /// Whether the value is an object with fields, and not a binary value, which is written as `{"b64": …}`.
     pub(super) fn is_record(&self, value: Json<'_>) -> bool {
         let is_bytes =
             || value.entries().next().is_some_and(|(key, _)| key == "b64" && !self.schema.main_knows(&key));
@@ -363,8 +364,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         Ok(())
     }
 
-    /// Whether the object is a table as KServe's clients send it: each field takes a single value in a row, and has a
-    /// list of them, or an object with one for each row number.
+    /// Whether the object is a data frame as KServe's clients send it, such as `{"age": [41, 35]}` or
+    /// `{"age": {"0": 41, "1": 35}}`. Each field must take a single value per row.
     pub(super) fn is_frame(&self, object: Json<'j>) -> bool {
         let is_column = |(name, column): (Cow<'_, str>, Json<'_>)| {
             let is_single = |field: &RequestField| matches!(field.shape[..], [-1] | [-1, 1]);
@@ -437,7 +438,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     fn check_required(&self, row: Option<usize>) -> Result<(), String> {
-        // The command line may add images to the request.
+        // The command line may add the missing inputs later, from image files.
         if self.dialect == Dialect::CommandLine {
             return Ok(());
         }

@@ -1,5 +1,5 @@
 //! Converts the body of an inference request to the message that gRPC clients send. The body is JSON, JSON
-//! followed by binary tensors, or the bytes of a single tensor. Pure, and safe for any input.
+//! followed by binary tensors, or the bytes of a single tensor. It does no I/O, and is safe for any input.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -221,6 +221,7 @@ fn raw_shape(input: &TensorMetadata, body: Bytes) -> Result<(Vec<i64>, Bytes), R
 /// The data after the JSON.
 struct Binary {
     rest: Bytes,
+    /// Whether the request has announced binary data, with `Inference-Header-Content-Length`.
     allowed: bool,
 }
 
@@ -246,7 +247,7 @@ fn decode_input(input: InputJson, binary: &mut Binary) -> Result<(InferInputTens
             Bytes::from(contents.raw)
         }
         (Some(size), None) => {
-            // KServe's client sends a tensor without rows in this way, with plain JSON.
+            // A size of 0 needs no header, because KServe's client sends empty tensors that way in plain JSON.
             if !binary.allowed && size > 0 {
                 return Err(invalid(
                     "binary_data_size needs the header Inference-Header-Content-Length".into(),

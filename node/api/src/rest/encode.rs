@@ -1,5 +1,5 @@
 //! Writes a response as the body of an inference response: JSON, followed by binary tensors for the outputs
-//! that were requested in binary. Pure.
+//! that were requested in binary. It does no I/O.
 
 use std::collections::HashMap;
 use std::fmt::{Display, Write as _};
@@ -124,9 +124,9 @@ fn push_parameters(
     json: &mut String,
 ) {
     let own = parameters.iter().filter(|(key, _)| binary_bytes.is_none() || *key != BINARY_DATA_SIZE);
-    let own = own.map(|(key, parameter)| ResponseParameter::Own(key, parameter.parameter_choice.as_ref()));
+    let own = own.map(|(key, parameter)| ResponseParameter::Named(key, parameter.parameter_choice.as_ref()));
     let decision_fields =
-        decision_fields.iter().map(|(key, choice)| ResponseParameter::Own(key, Some(choice)));
+        decision_fields.iter().map(|(key, choice)| ResponseParameter::Named(key, Some(choice)));
     let mut written: Vec<ResponseParameter<'_>> =
         own.chain(decision_fields).chain(binary_bytes.map(ResponseParameter::Size)).collect();
     written.sort_unstable_by_key(ResponseParameter::key);
@@ -144,14 +144,14 @@ fn push_parameters(
 
 /// A parameter of the response, or the size of a tensor.
 enum ResponseParameter<'a> {
-    Own(&'a str, Option<&'a ParameterChoice>),
+    Named(&'a str, Option<&'a ParameterChoice>),
     Size(usize),
 }
 
 impl<'a> ResponseParameter<'a> {
     fn key(&self) -> &'a str {
         match self {
-            Self::Own(key, _) => key,
+            Self::Named(key, _) => key,
             Self::Size(_) => BINARY_DATA_SIZE,
         }
     }
@@ -159,7 +159,7 @@ impl<'a> ResponseParameter<'a> {
     fn push(&self, json: &mut String) {
         let choice = match self {
             Self::Size(bytes) => return push_number(bytes, json),
-            Self::Own(_, choice) => *choice,
+            Self::Named(_, choice) => *choice,
         };
         match choice {
             Some(ParameterChoice::BoolParam(true)) => json.push_str("true"),

@@ -1,5 +1,5 @@
 //! Reads the JSON parameters of a request, an input or an output. Each of them is a single value, and their
-//! number is limited. Other values are not kept in memory, and null counts as absent.
+//! number is limited. Lists and objects are not kept in memory, and null counts as absent.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -31,7 +31,7 @@ impl ParametersJson {
         self.0.contains_key(key)
     }
 
-    /// Removes and returns a flag. An error names the value that was given instead.
+    /// Removes and returns a flag. Fails if the parameter is not a boolean.
     pub(super) fn take_flag(&mut self, key: &str) -> Result<Option<bool>, String> {
         match self.0.remove(key) {
             None => Ok(None),
@@ -157,6 +157,7 @@ impl<'de> Visitor<'de> for ScalarVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Scalar, A::Error> {
+        // `python_json` passes `NaN` and the infinities as marker objects.
         if let Some(number) = python_json::marked(&mut map)? {
             return self.visit_f64(number);
         }

@@ -33,7 +33,7 @@ pub enum Upload<'a> {
 
 pub struct FormPart {
     pub name: String,
-    /// The name of the file is not kept.
+    /// Whether the part was sent with a file name. The name itself is discarded.
     pub is_file: bool,
     pub content: Bytes,
 }
@@ -71,7 +71,7 @@ impl<'a> Upload<'a> {
 }
 
 pub async fn form_parts(content_type: &str, body: Bytes) -> Result<Vec<FormPart>, RequestError> {
-    // The errors of the parser may repeat the name of a file.
+    // The parser's own message is dropped, because it may reveal the name of a file.
     let broken = |_: multer::Error| {
         "the body is not a complete multipart form with the boundary of its Content-Type".to_owned()
     };
@@ -106,7 +106,7 @@ fn from_parts(parts: Vec<FormPart>, schema: &RequestSchema) -> Result<RowsReques
         columns[at].0 = field_for_files(&columns, schema)?.name.clone();
     }
     let rows = columns.iter().map(|(_, parts)| parts.len()).max().unwrap_or(1);
-    // Files alone need no JSON, and may also fill a vector of UINT8.
+    // If all parts are files for one input, its tensor is built without JSON. That input may also be a UINT8 vector.
     if let [(name, parts)] = &columns[..]
         && let Some(field) =
             schema.field(name).filter(|it| it.is_input() && !it.is_kept && parts.iter().all(|it| it.is_file))

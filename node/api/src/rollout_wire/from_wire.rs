@@ -22,7 +22,7 @@ pub(super) fn strategy(spec: &wire::RolloutSpec) -> WireResult<Strategy<WireVers
             validate: plan
                 .validate
                 .as_ref()
-                .map(|copies| validation("spec.strategy.blueGreen.validate", copies))
+                .map(|settings| validation("spec.strategy.blueGreen.validate", settings))
                 .transpose()?,
             steps: plan
                 .steps_ppm

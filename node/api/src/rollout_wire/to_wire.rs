@@ -1,4 +1,4 @@
-//! Converts the parts of a rollout plan to protobuf messages.
+//! Converts the parts of a rollout plan to protobuf messages. The `name` callbacks return the label of a version.
 
 use starling_domain::Ordinal;
 use starling_domain::rollouts::spec::{
@@ -29,8 +29,8 @@ pub(super) fn strategy<V>(
             to: name(to),
             steps: steps.iter().map(canary_step).collect(),
         }),
-        Strategy::Shadow { to, validation: copies } => {
-            Wire::Shadow(wire::ShadowStrategy { to: name(to), validation: Some(validation(copies)) })
+        Strategy::Shadow { to, validation: settings } => {
+            Wire::Shadow(wire::ShadowStrategy { to: name(to), validation: Some(validation(settings)) })
         }
         Strategy::AbTest(experiment) => Wire::AbTest(ab_test(experiment, name)),
         Strategy::Bandit(plan) => Wire::Bandit(bandit(plan, name)),

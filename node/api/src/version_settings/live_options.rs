@@ -16,15 +16,15 @@ const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone)]
 pub struct LiveOptions {
-    /// Kept as it is, so that the same files make the same artifact again.
+    /// The JSON text, which is not reformatted, so that pushing the same files gives the same artifact digest.
     text: String,
-    /// Whether the file came with the model, and not from flags. Then a newer file of the source overrides it.
+    /// Whether the file came with the model, and not from flags. If so, the new model's own file overrides it.
     is_from_source: bool,
 }
 
 impl LiveOptions {
     /// Reads the options from the tar of a version; `None` if it has none. Those that are never inherited are left
-    /// out. The options of a remote version are about its service. Blocking.
+    /// out. A remote version also gives `None`, because its options apply only to its service. Does blocking I/O.
     pub fn read(bundle: &Path, is_from_source: bool) -> io::Result<Option<Self>> {
         let mut archive = tar::Archive::new(File::open(bundle)?);
         let mut options = None;
@@ -56,7 +56,7 @@ impl LiveOptions {
         self.is_from_source && own.contains_key(key.name())
     }
 
-    /// `None` if no option is left.
+    /// Keeps the options whose names `is_kept` accepts. `None` if that removes all of them.
     pub fn only(self, is_kept: impl Fn(&str) -> bool) -> Option<Self> {
         let mut values = self.values();
         if values.keys().all(|name| is_kept(name)) {
@@ -107,7 +107,7 @@ fn parse(text: &str) -> io::Result<Map<String, Value>> {
     Ok(serde_json::from_str(text.trim_start_matches('\u{feff}'))?)
 }
 
-/// Prompts are merged by name, as the flags of a push do it.
+/// Nested objects, such as the prompts, are merged key by key. Only the output map is replaced entirely.
 fn merge(defaults: &Map<String, Value>, overrides: &Map<String, Value>) -> Map<String, Value> {
     let mut merged = defaults.clone();
     for (key, value) in overrides {

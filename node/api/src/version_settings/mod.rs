@@ -186,10 +186,10 @@ impl VersionSpec {
         self.settings_over(VersionSettings::default())
     }
 
-    /// Returns `base` with the settings that are given here.
+    /// Returns `base`, overridden by each setting that `self` specifies.
     pub fn settings_over(&self, base: VersionSettings) -> VersionSettings {
         let micros = |time: Option<Micros>, base: u64| time.map_or(base, |time| time.0);
-        // A flag that is left out is false.
+        // clap reports an omitted flag as `Some(false)`, so that value must not override `base`.
         let is_on = |flag: Option<bool>, base: bool| flag == Some(true) || base;
         let batching = &self.batching;
         let base_batching = base.batching.unwrap_or_default();
@@ -229,7 +229,7 @@ impl VersionSpec {
         Ok(settings)
     }
 
-    /// Returns the options together with `engine` and `columns`, which a manifest has next to them.
+    /// Returns the options together with `engine`, `columns` and `outputs`, which a manifest has outside `options`.
     pub fn all_options(&self) -> ModelOptions {
         let mut options = self.options.clone();
         options.engine = options.engine.or(self.engine);

@@ -199,7 +199,8 @@ fn classes(text: &str) -> Result<(String, Vec<Category>), &'static str> {
     named_list(text, "must be OUTPUT=CLASSES, such as probabilities=fraud,ok")
 }
 
-/// Values are integers if all are written as such. A JSON list can have commas in its values, or digits as strings.
+/// Parses `NAME=a,b`, whose values become integers if all of them are integers. The JSON form `NAME=["a,b","7"]` allows
+/// values that contain commas, and strings of digits.
 fn named_list(text: &str, usage: &'static str) -> Result<(String, Vec<Category>), &'static str> {
     let (name, list) =
         text.split_once('=').filter(|(name, list)| !name.is_empty() && !list.is_empty()).ok_or(usage)?;
@@ -300,7 +301,7 @@ impl ModelOptions {
     }
 }
 
-/// Anything but an object under this key is replaced by an empty one.
+/// Returns the object under this key. A missing value, or one of another type, is first replaced by an empty object.
 fn object_at(file: &mut Map<String, Value>, key: OptionKey) -> &mut Value {
     let value = file.entry(key.name()).or_insert(Value::Null);
     if !value.is_object() {

@@ -30,6 +30,7 @@ enum ClassPosition {
     Found(usize),
     /// Nothing shows that the position is wrong.
     Unconfirmed,
+    /// The class is gone, or the classes have changed so that its position cannot be determined.
     Lost,
 }
 
@@ -53,7 +54,7 @@ pub fn remap_positions(
     let mut problem = None;
     for (name, entry) in map.as_object_mut().into_iter().flatten() {
         let Some((source, position)) = position_in(entry) else { continue };
-        // The push reports the missing output, and lists the existing ones.
+        // If the new model lacks this output, the entry is left alone. The push reports that later.
         let Some(new) = for_output(new, &source) else { continue };
         let unknown = OutputClasses::default();
         let old = for_output(old, name).unwrap_or(&unknown);
@@ -104,6 +105,7 @@ fn class_position(old: &OutputClasses, new: &OutputClasses) -> ClassPosition {
     {
         return position_of(&new.classes, class).map_or(ClassPosition::Lost, ClassPosition::Found);
     }
+    // Without names, the position stays, unless the number of classes or the class number at that position has changed.
     let is_other_number = |(old, new): (&String, &String)| {
         value_of(old).is_some() && value_of(new).is_some() && !is_same_class(old, new)
     };
@@ -123,7 +125,8 @@ fn source_of(entry: &Value) -> &str {
 
 /// Splits an entry such as `probabilities[2]` into the output and the position, which counts from 1.
 fn position_in(entry: &Value) -> Option<(String, i64)> {
-    match OutputRef::parse(source_of(entry), |_| false) {
+    let is_output_name = |_: &str| false;
+    match OutputRef::parse(source_of(entry), is_output_name) {
         OutputRef { output, element: Some(Element::Position(position)) } => {
             Some((output.to_owned(), position))
         }

@@ -49,7 +49,7 @@ fn describe_current(model: &Model) -> String {
             Percent::from_ppm(weighted.weight_ppm).map(|percent| (weighted.version.as_str(), percent))
         });
         lines.route(weights);
-        lines.route_extras(&route.rules, &route.shadows);
+        lines.rules_and_shadows(&route.rules, &route.shadows);
         lines.fence(route.fence.as_ref().map_or(WhenCutOff::NoFence, RouteFence::when_cut_off));
     }
     lines.placement(model.replicas, model.idle_ms);
@@ -91,12 +91,13 @@ fn describe_wanted(manifest: &ModelManifest, current: Option<&Model>, plan: &App
             shadows = new_shadows.clone().unwrap_or(shadows);
         }
     }
-    lines.route_extras(&rules, &shadows);
+    lines.rules_and_shadows(&rules, &shadows);
     let fence = current.and_then(|model| model.route.as_ref()?.fence.as_ref());
     let fence = fence.map_or(WhenCutOff::NoFence, RouteFence::when_cut_off);
     lines.fence(manifest.fence.unwrap_or(fence));
-    let kept = current.map_or((0, 0), |model| (model.replicas, model.idle_ms));
-    let (replicas, idle_millis) = manifest.replicas.map_or(kept, |replicas| (replicas, manifest.idle_millis));
+    let current_placement = current.map_or((0, 0), |model| (model.replicas, model.idle_ms));
+    let (replicas, idle_millis) =
+        manifest.replicas.map_or(current_placement, |replicas| (replicas, manifest.idle_millis));
     lines.placement(replicas, idle_millis);
     text
 }
@@ -127,7 +128,7 @@ impl Lines<'_> {
         }
     }
 
-    fn route_extras(&mut self, rules: &[RouteRule], shadows: &[RouteShadow]) {
+    fn rules_and_shadows(&mut self, rules: &[RouteRule], shadows: &[RouteShadow]) {
         for (number, rule) in (1..).zip(rules) {
             self.line(format_args!("  {}", rule_line(number, rule)));
         }

@@ -25,12 +25,14 @@ pub async fn apply(server: &str, documents: &[Document], dry_run: bool) -> Resul
 }
 
 pub async fn apply_quietly(server: &str, documents: &[Document]) -> Result<(), CliError> {
-    send(server, documents, false, |_| Ok(())).await
+    let dry_run = false;
+    send(server, documents, dry_run, |_| Ok(())).await
 }
 
 /// Fails if the node would refuse a document now, for example because the user may not write it.
 pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError> {
-    send(server, documents, true, |_| Ok(())).await
+    let dry_run = true;
+    send(server, documents, dry_run, |_| Ok(())).await
 }
 
 /// The cluster's documents of one kind by name, if the manifests have any of that kind. Documents that are being
@@ -116,7 +118,7 @@ fn named(what: &str, status: &Status) -> Status {
 fn difference(known: Option<&Resource>, document: &Document) -> String {
     let yaml = |json: &str| {
         let mut value: Option<serde_json::Value> = serde_json::from_str(json).ok();
-        // A capture is stored with the earlier name of `retention`.
+        // A `Capture` document stores `retention` under its earlier name `keep`. The diff shows the current name.
         let capture = value.as_mut().filter(|value| value["kind"] == Capture::NAME);
         if let Some(spec) = capture.and_then(|capture| capture.get_mut("spec")?.as_object_mut())
             && let Some(retention) = spec.remove("keep")

@@ -48,7 +48,7 @@ pub async fn execute(
                 }
             }
             ApplyStep::SetFence(fence) => {
-                // A model has a route once its first version is ready.
+                // The fence (atomic traffic switch) is part of the route, which exists once the first version is ready.
                 if let Some(first) = manifest.versions.first() {
                     wait_until_ready(client, name, &first.label, timeout).await?;
                 }

@@ -26,8 +26,8 @@ pub async fn stored_bindings(
     Ok(stored.into_iter().map(|(model, document)| (model, order::bindings(&document))).collect())
 }
 
-/// Describes a changed binding whose lookup will not exist. The node cannot check this before the lookups of the same
-/// manifests are written.
+/// Returns an error message if a changed binding names a lookup that neither the cluster nor the manifests have. The
+/// node cannot check this in advance, because it has not seen the manifests' lookups yet.
 pub async fn unknown_lookup(
     server: &str,
     declared: &[Document],
@@ -66,8 +66,8 @@ pub struct Release<'a> {
     pub versions: Vec<&'a str>,
 }
 
-/// Writes the final bindings. A binding that the manifests drop is kept if a version that they replace still has
-/// traffic and uses the input, or if only the rollback target uses it.
+/// Writes the final bindings. A binding that the manifests drop is kept in two cases: its input is used by a version
+/// that is being replaced but still has traffic, or only by the rollback target.
 pub async fn rebind(
     server: &str,
     client: &mut AdminClient<Channel>,
@@ -124,7 +124,7 @@ pub async fn rebind(
     Ok(())
 }
 
-/// The versions that get requests or mirrored requests, or that the route's rollout may give some.
+/// The versions that get requests or mirrored requests, or to which a running rollout may shift traffic.
 fn serving_versions(route: &Route) -> BTreeSet<&str> {
     let weighted = route.weights.iter().filter(|one| one.weight_ppm > 0 || !route.owner.is_empty());
     let rules = route.rules.iter().map(|rule| &rule.version);

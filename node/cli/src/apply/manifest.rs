@@ -48,14 +48,14 @@ const RENAMED: [(&str, &str); 2] = [("explanations", "factors"), ("passThrough",
 pub enum ParsedManifest {
     Model(ModelManifest),
     Rollout(Box<RolloutManifest>),
-    /// A document that the log stores as it is, such as an alert.
+    /// A document that the Raft log stores as it is, such as an alert.
     Declared(Document),
 }
 
 /// The desired state of a model.
 pub struct ModelManifest {
     pub name: String,
-    /// False if the manifest leaves out `versions`, which only that of an existing model may do.
+    /// False if the manifest leaves out `versions`, which is allowed only if the model already exists.
     pub lists_versions: bool,
     /// In the order of the file, in which they are uploaded.
     pub versions: Vec<DesiredVersion>,
@@ -69,7 +69,7 @@ pub struct ModelManifest {
     pub fence: Option<WhenCutOff>,
     /// Number of nodes that load the model; 0 for every node. `None` leaves the placement as it is.
     pub replicas: Option<u32>,
-    /// Time without a request after which a version is unloaded; 0 for never. It counts only with `replicas`.
+    /// Time without a request after which a version is unloaded; 0 for never. Ignored if `replicas` is `None`.
     pub idle_millis: u64,
 }
 
@@ -140,6 +140,7 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, 
     let mut manifests = Vec::with_capacity(documents.len());
     for (source, document) in documents {
         let invalid = |error: FieldError| invalid(source.with_line(&error));
+        // `written` is the same document, with numbers and booleans as their source text.
         let written = raw_values::texts(&source.text, &document);
         match document.get("kind").and_then(Value::as_str) {
             Some("Model") => {}
@@ -259,7 +260,8 @@ fn sibling_resource(
     Ok(Some(document))
 }
 
-/// Returns `keepVersions` as a resource. It lists the versions of the manifest, which `apply` would push again.
+/// Returns `keepVersions` as a resource. It exempts the manifest's versions from deletion, because the next `apply`
+/// would push them again.
 fn retention_of(model: &ModelManifest, document: &Value) -> Parsed<Option<Document>> {
     let keep = &document["spec"]["keepVersions"];
     if keep.is_null() {

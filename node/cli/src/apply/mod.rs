@@ -152,7 +152,7 @@ pub async fn run(server: &str, args: ApplyArgs) -> Result<(), CliError> {
             }
         }
     }
-    require_one_of_each(&declared)?;
+    require_no_conflicting_documents(&declared)?;
     if models.is_empty() && rollouts.is_empty() && declared.is_empty() {
         return Err(CliError::Local(
             "no manifest was found; a manifest is a .yaml file with `kind: Model`, `Rollout` or another one"
@@ -194,6 +194,7 @@ async fn apply(
                 manifest.name
             )));
         }
+        // Applying an old manifest again must not undo a later traffic change, such as that of a rollout.
         if let Some(rollout) = rollouts::superseding(server, &rollouts, &manifest).await? {
             manifest.route = None;
             output::print_done(&format!(
@@ -303,7 +304,7 @@ async fn check_steps(server: &str, steps: &[Step]) -> Result<(), CliError> {
     for step in steps {
         match step {
             Step::Write(documents) => documents::check(server, documents).await?,
-            // Other refusals may depend on the version that has the traffic by then.
+            // Only a missing permission fails here. Other errors may go away once earlier steps have moved the traffic.
             Step::Rebind(rebinding) => {
                 match documents::check(server, std::slice::from_ref(&rebinding.declared)).await {
                     Err(CliError::Refused(status)) if status.code() == tonic::Code::PermissionDenied => {
@@ -336,8 +337,8 @@ fn release_of<'a>(
     }
 }
 
-/// Gives a dry run the warning that the node would give for the traffic split. Versions that are not pushed yet have
-/// no signature, and must have the signature of the other versions to share their traffic.
+/// In a dry run, warns as the node would if traffic is split between different embedding models. A version that is not
+/// pushed yet is assumed to have the outputs of the last existing one, because versions that share traffic must match.
 fn warn_of_embedding_mix(manifest: &ModelManifest, current: Option<&Model>, plan: &ApplyPlan) {
     let known = current.map_or(&[][..], |model| &model.versions);
     let version = |name: &String| {
@@ -364,7 +365,7 @@ fn warn_of_embedding_mix(manifest: &ModelManifest, current: Option<&Model>, plan
 }
 
 /// Refuses manifests that declare the same document twice with different content.
-fn require_one_of_each(declared: &[Document]) -> Result<(), CliError> {
+fn require_no_conflicting_documents(declared: &[Document]) -> Result<(), CliError> {
     let mut known = HashMap::new();
     for document in declared {
         if known.insert(&document.key, &document.text).is_some_and(|text| *text != document.text) {
@@ -374,7 +375,7 @@ fn require_one_of_each(declared: &[Document]) -> Result<(), CliError> {
     Ok(())
 }
 
-/// If the cluster would refuse the plan too, the exit code is that of a refusal.
+/// Converts a planning error. A route that a rollout controls gives the same exit code as the node's own refusal would.
 fn refused(error: PlanError) -> CliError {
     match error {
         PlanError::RouteOwned { .. } => CliError::from(tonic::Status::failed_precondition(error.to_string())),

@@ -1,4 +1,5 @@
-//! Parses and validates manifests of `kind: Model`.
+//! Parses and validates manifests of `kind: Model`. An error starts with the path `""` for the current field, and each
+//! enclosing call of `at` prepends its field name.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -151,6 +152,7 @@ fn weights(route: BTreeMap<String, Weight>) -> Parsed<Vec<(String, Percent)>> {
 
 /// The name of the document that `apply` makes of a version's `remote`.
 pub fn name_of_remote(model: &str, label: &str) -> String {
+    // Drift references are also stored per version, so their naming scheme is reused.
     DriftReference::name_of(model, label)
 }
 
@@ -179,5 +181,6 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
         return Ok(DesiredVersion { label, artifact, settings, to_fetch: None });
     };
     let to_fetch = Some(Box::new(PendingFetch { source, spec: form, folder: folder.to_owned() }));
+    // The artifact is a placeholder until the source has been fetched.
     Ok(DesiredVersion { label, artifact: LocalArtifact::in_cluster(String::new()), settings, to_fetch })
 }

@@ -1,4 +1,4 @@
-//! Plans the steps that bring a model to the state in its manifest. Pure: the plan depends only on the
+//! Plans the steps that bring a model to the state in its manifest. It does no I/O: the plan depends only on the
 //! manifest and the state of the cluster.
 
 use starling_api::version_settings::{self, SettingsRefused};
@@ -106,7 +106,7 @@ pub fn plan(manifest: &ModelManifest, current: Option<&Model>) -> Result<ApplyPl
                 Err(differs) => return Err(differs),
             }
         }
-        require_possible(&manifest.name, desired)?;
+        check_new_settings(&manifest.name, desired)?;
         steps.push(ApplyStep::Push { position, label: desired.label.clone() });
     }
     let (current_replicas, current_idle) = current.map_or((0, 0), |model| (model.replicas, model.idle_ms));
@@ -199,7 +199,7 @@ pub fn version<'a>(model: &'a Model, named: &str) -> Option<&'a Version> {
 }
 
 /// Called only for new versions. Versions that the cluster already has must only match their upload.
-fn require_possible(model: &str, desired: &DesiredVersion) -> Result<(), PlanError> {
+fn check_new_settings(model: &str, desired: &DesiredVersion) -> Result<(), PlanError> {
     version_settings::check_new(&desired.settings).map_err(|refused| PlanError::NewVersionRefused {
         model: model.to_owned(),
         label: desired.label.clone(),

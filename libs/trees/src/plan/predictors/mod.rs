@@ -54,7 +54,7 @@ pub(super) enum Predictor {
 }
 
 impl Predictor {
-    /// Also returns its trees, if it has any.
+    /// Returns the predictor, and its uncompiled trees if it has any.
     pub(super) fn read(
         stored: StoredPredictor,
         features: &Features,
@@ -136,7 +136,8 @@ impl Predictor {
         }
     }
 
-    /// Whether rounding decides the library's prediction for a row with a huge number.
+    /// Whether one huge feature value drowns out the others, so that the Python library's prediction depends on
+    /// rounding errors.
     pub(super) fn is_swamped_by_huge_numbers(&self) -> bool {
         matches!(self, Self::Neighbours(neighbours) if neighbours.is_brute_force())
     }

@@ -29,7 +29,7 @@ impl Candidates {
         }
     }
 
-    /// If two children have the same distance, the left one rises.
+    /// Replaces the top of the heap and sifts it down. If two children have the same distance, the left one moves up.
     fn replace_farthest(&mut self, distance: f64, row: u32) {
         let heap = &mut self.0;
         let mut at = 0;
@@ -122,14 +122,14 @@ impl KdTree {
             }
             return;
         }
-        let to_box = |child: usize| {
+        let with_box_distance = |child: usize| {
             let (lows, highs) = self.bounds[2 * child * self.width..][..2 * self.width].split_at(self.width);
             let outside =
                 |(own, (low, high)): (&f64, (&f64, &f64))| term((low - own).max(own - high).max(0.0));
             (row.iter().zip(lows.iter().zip(highs)).map(outside).sum::<f64>(), child)
         };
-        let left = to_box(2 * node + 1);
-        let right = to_box(2 * node + 2);
+        let left = with_box_distance(2 * node + 1);
+        let right = with_box_distance(2 * node + 2);
         for (distance, child) in if left.0 <= right.0 { [left, right] } else { [right, left] } {
             if distance <= candidates.farthest() {
                 self.visit(child, row, candidates, term);

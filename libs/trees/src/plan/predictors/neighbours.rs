@@ -159,14 +159,14 @@ impl Neighbours {
             Measure::SquaredDistance => 1.0 / measured.sqrt(),
             _ => 1.0 / measured,
         };
-        // Rows that equal this one share all the weight.
-        let has_equal = self.weighs_by_distance && inverse(nearest[0].0).is_infinite();
+        // If some neighbours have the distance zero, they get equal weights and the others get none.
+        let has_exact_match = self.weighs_by_distance && inverse(nearest[0].0).is_infinite();
         let start = scores.len();
         let mut total = 0.0;
         scores.resize(start + self.width, 0.0);
         let sums = &mut scores[start..];
         for (measured, row) in nearest {
-            let weight = match (self.weighs_by_distance, has_equal) {
+            let weight = match (self.weighs_by_distance, has_exact_match) {
                 (false, _) => 1.0,
                 (true, false) => inverse(*measured),
                 (true, true) => inverse(*measured).is_infinite().into(),

@@ -30,14 +30,14 @@ pub(super) enum RowArrays {
 pub(super) enum StoredRows {
     Dense {
         count: usize,
-        /// For each group of [`LANES`] rows, their values of one feature after the other.
+        /// Rows are stored in groups of [`LANES`]. A group has one array per feature, with a value for each row.
         groups: Vec<[f64; LANES]>,
     },
     Sparse {
-        /// The rows that have each feature, in their order, with its value.
+        /// For each feature, its entries as pairs of a row index and a value, sorted by row.
         by_feature: Groups<(u32, f64)>,
         /// The square of the length of each row.
-        squares: Vec<f64>,
+        squared_norms: Vec<f64>,
     },
 }
 
@@ -83,27 +83,27 @@ impl StoredRows {
         require(fits, "its sparse rows do not fit its features")?;
         data.reserve(2 * values.len() + ends.len() + width)?;
         let mut keyed = Vec::with_capacity(values.len());
-        let mut squares = Vec::new();
+        let mut squared_norms = Vec::new();
         let mut start = 0;
         for (end, row) in ends.into_iter().zip(0..) {
             let entries = std::mem::replace(&mut start, end as usize)..end as usize;
-            squares.push(values[entries.clone()].iter().map(|value| value * value).sum());
+            squared_norms.push(values[entries.clone()].iter().map(|value| value * value).sum());
             keyed.extend(entries.map(|at| (columns[at], (row, values[at]))));
         }
-        Ok(Self::Sparse { by_feature: Groups::by_key(keyed), squares })
+        Ok(Self::Sparse { by_feature: Groups::by_key(keyed), squared_norms })
     }
 
     pub(super) fn len(&self) -> usize {
         match self {
             Self::Dense { count, .. } => *count,
-            Self::Sparse { squares, .. } => squares.len(),
+            Self::Sparse { squared_norms, .. } => squared_norms.len(),
         }
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
         match self {
             Self::Dense { groups, .. } => bytes_of(groups),
-            Self::Sparse { by_feature, squares } => by_feature.heap_bytes() + bytes_of(squares),
+            Self::Sparse { by_feature, squared_norms } => by_feature.heap_bytes() + bytes_of(squared_norms),
         }
     }
 
@@ -127,16 +127,16 @@ impl StoredRows {
         chunk: &Chunk<'_>,
         mut take: impl FnMut(&mut [f64]),
     ) -> Result<(), Refusal> {
-        let (by_feature, squares) = match self {
+        let (by_feature, squared_norms) = match self {
             Self::Dense { count, groups } if chunk.len() < ROWS_PER_PASS => {
                 return in_passes::<1>(groups, *count, measure, features, chunk, take);
             }
             Self::Dense { count, groups } => {
                 return in_passes::<ROWS_PER_PASS>(groups, *count, measure, features, chunk, take);
             }
-            Self::Sparse { by_feature, squares } => (by_feature, squares),
+            Self::Sparse { by_feature, squared_norms } => (by_feature, squared_norms),
         };
-        let mut results = vec![0.0; squares.len()];
+        let mut results = vec![0.0; squared_norms.len()];
         features.for_each_row(chunk, |entries| {
             results.fill(0.0);
             for (feature, value) in entries.iter().filter(|(_, value)| *value != 0.0) {
@@ -145,7 +145,7 @@ impl StoredRows {
             }
             if measure == Measure::SquaredDistance {
                 let squared_norm: f64 = entries.iter().map(|(_, value)| value * value).sum();
-                let pairs = results.iter_mut().zip(squares);
+                let pairs = results.iter_mut().zip(squared_norms);
                 pairs.for_each(|(product, square)| {
                     *product = (squared_norm - 2.0 * *product + square).max(0.0)
                 });

@@ -11,7 +11,7 @@ use crate::{Ensemble, FeatureBytes, Scorer, Split, SplitTest, TreeError, unsuppo
 
 /// Maximum number of tested features. Each takes up to 4 KiB during a call.
 const TESTED_MAX: usize = 1 << 18;
-/// Trees that test more categories and terms than they have levels, within these limits, score row by row.
+/// An ensemble scores row by row if it tests more sparse features than `trees × depth`, clamped to this range.
 const SPARSE_COLUMNS: (usize, usize) = (64, 1_024);
 
 #[derive(Debug)]
@@ -103,7 +103,8 @@ impl Trees {
         scores: &mut Vec<f64>,
     ) -> Result<(), Refusal> {
         let count = chunk.len();
-        // An input column that needs no change is read where it is.
+        // `unchanged` has an entry for each tested computed feature: its input column if that can be read in place, or
+        // `None` if its values are in `changed`.
         let mut unchanged = Vec::with_capacity(self.computed);
         let mut changed = Vec::new();
         let mut values = Vec::with_capacity(count);
@@ -119,6 +120,7 @@ impl Trees {
             }
             unchanged.extend(is_tested.then_some(identity_column));
         }
+        // The sparse columns are filled with their defaults, which each row's entries then overwrite.
         let first_sparse = changed.len();
         changed.reserve(self.baseline.len() * count);
         self.baseline

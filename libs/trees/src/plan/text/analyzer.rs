@@ -12,7 +12,7 @@ use crate::plan::data::{Data, Texts};
 use crate::{TreeError, unsupported};
 
 const NGRAM_LENGTH_MAX: usize = 32;
-/// The class of white space.
+/// The character class that [`Classes`] assigns to white space.
 const SPACE: u8 = 1;
 
 #[derive(Deserialize)]
@@ -52,7 +52,7 @@ enum Units {
     CharactersOfWords,
 }
 
-/// Buffers that serve one text after the other.
+/// Buffers that are reused for each text.
 #[derive(Default)]
 pub(super) struct Scratch {
     replaced: Vec<u8>,
@@ -133,7 +133,7 @@ impl Analyzer {
             Units::Characters => {
                 let mut characters = as_text(&scratch.replaced).chars().peekable();
                 while let Some(mut character) = characters.next() {
-                    // Several spaces become one, and a single one stays what it is.
+                    // A run of white space becomes one space. A single tab or line break is left unchanged.
                     while is_space(character) && characters.next_if(|next| is_space(*next)).is_some() {
                         character = ' ';
                     }

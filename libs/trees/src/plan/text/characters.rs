@@ -12,6 +12,7 @@ use crate::{TreeError, invalid};
 const REPLACEMENT_BYTES_MAX: usize = 64;
 /// The only character whose lower case depends on its neighbours.
 const SIGMA: char = 'Σ';
+/// The classes for the two Unicode properties that determine whether a sigma ends a word.
 const CASED: u8 = 1;
 const CASE_IGNORABLE: u8 = 2;
 
@@ -52,7 +53,7 @@ impl Classes {
         &self.classes
     }
 
-    /// The first and the last character of each class.
+    /// Two characters of each class: those at the start of its first range and of its last range.
     pub(super) fn examples(&self) -> impl Iterator<Item = char> {
         let mut first_and_last = [None; 256];
         for (start, class) in self.starts.iter().zip(&self.classes) {
@@ -140,7 +141,7 @@ impl Replacements {
         }
     }
 
-    /// Up to `count` of the characters that are replaced, and some that decide about a sigma.
+    /// Up to `count` of the characters that are replaced, and some that affect the lower case of an adjacent sigma.
     pub(super) fn examples(&self, count: usize) -> Vec<char> {
         let mut listed: Vec<char> = self.others.keys().copied().collect();
         listed.sort_unstable();

@@ -14,7 +14,7 @@ use crate::groups::Groups;
 use crate::heap::bytes_of;
 use analyzer::{Analyzer, Scratch, StoredAnalyzer};
 
-/// The terms of a long text are counted whenever at least this many have been found.
+/// To limit memory, the terms found in a long text are merged into its counts in batches of at least this size.
 const UNCOUNTED_MIN: usize = 1 << 16;
 
 #[derive(Deserialize)]
@@ -118,7 +118,8 @@ impl Vectorizer {
         }
     }
 
-    /// Up to `count` terms from all over the vocabulary and some stop words, and characters that it treats differently.
+    /// Returns words and characters for test texts. The words are up to `count` terms from all over the vocabulary,
+    /// and some stop words. The characters are ones that the analyzer treats in different ways.
     pub(super) fn examples(&self, count: usize) -> (Vec<&str>, Vec<char>) {
         let step = self.len().div_ceil(count).max(1);
         let spread = self.vocabulary.iter().filter(|(_, index)| (**index as usize).is_multiple_of(step));
