@@ -38,7 +38,7 @@ pub(crate) const SCHEMES: [&str; 7] = ["s3", "s3a", "gs", "az", "azure", "abfs",
 /// Prefixes of the environment variables that configure access to buckets.
 const VARIABLES: [&str; 3] = ["AWS_", "GOOGLE_", "AZURE_"];
 
-/// Folders of this machine that the process may use; unset for all.
+/// Folders of this machine that the process may use. If this is unset, it may use any folder.
 static ALLOWED: OnceLock<Vec<PathBuf>> = OnceLock::new();
 
 /// Restricts this process to files in these folders, even if links lead elsewhere. Only the first call
@@ -122,8 +122,9 @@ fn cached_store(
     Ok(store)
 }
 
-/// The library cannot decode the files of Google's workload identity federation and impersonation.
-fn name_working_credentials(error: object_store::Error) -> object_store::Error {
+/// `object_store` cannot decode the credential files of Google's workload identity federation and impersonation.
+/// This replaces its error for them with one that lists the supported credentials.
+fn explain_unsupported_credentials(error: object_store::Error) -> object_store::Error {
     let text = error.to_string();
     let mut unsupported = ["external_account", "impersonated_service_account"].into_iter();
     let Some(kind) = unsupported.find(|kind| text.contains(&format!("unknown variant `{kind}"))) else {
@@ -148,7 +149,7 @@ fn store_with(url: &Url, options: &[(String, String)]) -> Result<Arc<dyn ObjectS
             // Credentials are requested with the library's short retries, so that a user who has none gets
             // the error soon.
             let credentials =
-                Arc::clone(builder.clone().build().map_err(name_working_credentials)?.credentials());
+                Arc::clone(builder.clone().build().map_err(explain_unsupported_credentials)?.credentials());
             Arc::new(builder.with_credentials(credentials).with_retry(retries()).build()?)
                 as Arc<dyn ObjectStore>
         }};
@@ -503,8 +504,8 @@ impl Folder {
         Ok(false)
     }
 
-    /// Waits until no other process replaces the files of this folder, and keeps others from it until the result is
-    /// dropped. `None` where there are no locks: in a bucket, and on some network file systems.
+    /// Waits for the exclusive lock that a process holds while it replaces this folder's files. Dropping the result
+    /// releases it. Returns `None` where there are no locks: in a bucket, and on some network file systems.
     pub(crate) async fn lock(&self) -> Result<Option<File>, RowsError> {
         let Some(folder) = &self.local else { return Ok(None) };
         let folder = File::open(folder).map_err(|error| self.error("", &error))?;
@@ -548,7 +549,7 @@ pub(crate) async fn list(
     if !path.is_root() {
         match bucket.store.head(path).await {
             Ok(found) => return Ok(vec![found]),
-            // Listing would take as long again, and fail too.
+            // The bucket is unavailable, so a listing would only go through the same retries and fail too.
             Err(error) if is_transient(&error) => return Err(error),
             Err(_) => {}
         }

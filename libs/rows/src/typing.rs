@@ -27,8 +27,8 @@ impl ColumnType {
             values.filter(|text| !is_missing(text)).partition(|text| is_too_long(text));
         let types = others.into_iter().map(Self::from_one);
         match types.reduce(Self::wide_enough_for) {
-            // Among fractions, a very long number is just large. Otherwise it is an identifier, such as an
-            // account.
+            // An integer too long for `i64` is a number if other values have fractions. Otherwise it is taken for an
+            // identifier, such as an account number, and the column is text.
             Some(Self::Number) => Self::Number,
             Some(kind) if long.is_empty() => kind,
             _ => Self::Text,

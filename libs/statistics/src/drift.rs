@@ -31,7 +31,7 @@ const CHECKS_PER_FALSE_ALARM: f64 = 1_000.0;
 /// Categories with a smaller expected count are counted together, since they carry little evidence on their
 /// own.
 const EXPECTED_MIN: f64 = 5.0;
-/// Largest number of pairs for which the exact distribution of the Kolmogorov–Smirnov statistic is computed.
+/// Largest product of the two sample sizes for which the Kolmogorov–Smirnov p-value is computed exactly.
 const PAIRS_MAX: usize = 20_000_000;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -82,7 +82,7 @@ pub struct Drift {
 }
 
 impl Drift {
-    /// Whether to report the drift, if this number of columns is checked repeatedly.
+    /// Whether the drift is strong enough for an alarm, given that `columns` columns are checked again and again.
     pub fn is_alarming(&self, columns: usize) -> bool {
         self.has_drifted && self.p_value * columns as f64 * CHECKS_PER_FALSE_ALARM < 1.0
     }
@@ -200,11 +200,11 @@ fn shares(
     let before = total(reference);
     let now = total(current);
     let known: std::collections::BTreeSet<&String> = reference.keys().chain(current.keys()).collect();
-    let share = |counts: &BTreeMap<String, u64>, word: &String, total: f64| {
-        counts.get(word).copied().unwrap_or_default() as f64 / total
+    let share = |counts: &BTreeMap<String, u64>, category: &String, total: f64| {
+        counts.get(category).copied().unwrap_or_default() as f64 / total
     };
     let shares: Vec<(f64, f64)> =
-        known.into_iter().map(|word| (share(reference, word, before), share(current, word, now))).collect();
+        known.into_iter().map(|category| (share(reference, category, before), share(current, category, now))).collect();
     shares.into_iter()
 }
 
@@ -217,19 +217,19 @@ fn jensen_shannon(reference: &BTreeMap<String, u64>, current: &BTreeMap<String, 
     divergence.sum::<f64>().max(0.0).sqrt()
 }
 
-/// P-value for the hypothesis that both columns have the same distribution of categories. Categories that
-/// hardly occur twice are counted together, so that new unique names are no difference.
+/// P-value for the hypothesis that both columns have the same distribution of categories. Rare categories
+/// are counted together, so that unique values such as names do not look like drift.
 fn homogeneity(
     reference: &BTreeMap<String, u64>,
     current: &BTreeMap<String, u64>,
     divisors: Divisors,
 ) -> Result<f64, InferenceError> {
-    let count = |words: &BTreeMap<String, u64>, word: &String| words.get(word).copied().unwrap_or_default();
+    let count = |words: &BTreeMap<String, u64>, category: &String| words.get(category).copied().unwrap_or_default();
     let (before, now) = divisors.apply(reference.values().sum(), current.values().sum());
     let smaller_share = before.min(now) / (before + now);
     let is_frequent = |(one, other): &(f64, f64)| (one + other) * smaller_share >= EXPECTED_MIN;
     let known: std::collections::BTreeSet<&String> = reference.keys().chain(current.keys()).collect();
-    let counts = known.into_iter().map(|word| divisors.apply(count(reference, word), count(current, word)));
+    let counts = known.into_iter().map(|category| divisors.apply(count(reference, category), count(current, category)));
     let (mut frequent, rare): (Vec<_>, Vec<_>) = counts.partition(is_frequent);
     let rare = rare.iter().fold((0.0, 0.0), |sum, (one, other)| (sum.0 + one, sum.1 + other));
     frequent.extend(Some(rare).filter(is_frequent));
@@ -261,7 +261,7 @@ mod tests {
     }
 
     fn counts(counts: &[(&str, u64)]) -> ColumnValues {
-        ColumnValues::Categories(counts.iter().map(|(word, count)| ((*word).to_owned(), *count)).collect())
+        ColumnValues::Categories(counts.iter().map(|(category, count)| ((*category).to_owned(), *count)).collect())
     }
 
     #[test]

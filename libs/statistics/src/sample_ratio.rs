@@ -86,8 +86,9 @@ pub fn leaks(strata: &[StratumCounts]) -> Vec<Leak> {
     leaks
 }
 
-/// The test that is valid at every evaluation. It compares a Dirichlet prior around the weights, worth
-/// `concentration` imagined units, with the weights themselves. The evidence depends only on cumulative
+/// The test that is valid at every evaluation. Its null hypothesis is that the arms' true shares equal their weights.
+/// The alternative draws the shares from a Dirichlet prior around the weights, which is as strong as
+/// `concentration` observed units. The evidence depends only on cumulative
 /// counts. The evidence of several strata is multiplied.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SequentialSampleRatio {

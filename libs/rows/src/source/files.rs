@@ -13,7 +13,7 @@ use crate::RowsError;
 use crate::address::{self, DELTA_LOG, EnclosingTable, PartitionValue, TableKind};
 use crate::storage::{self, FileHandle, Folder, ObjectBucket, is_in_bucket};
 
-/// Deeper than any usual layout. The limit stops at links that point to a folder above them.
+/// Deeper than any usual layout. The limit ends the recursion if a link points to a folder above it.
 const FOLDERS_MAX: usize = 16;
 pub(super) const PATTERN: [char; 3] = ['*', '?', '['];
 
@@ -143,7 +143,8 @@ async fn find_at(address: &str) -> Result<Vec<InputFile>, RowsError> {
     Ok(found)
 }
 
-/// The Delta table that has the folders before the first pattern character. Its log replaces the listing.
+/// Finds the Delta table that contains the address, judging by the folders before the first pattern character.
+/// The files of such a table are taken from its transaction log, not from a listing of its folders.
 async fn enclosing_table(address: &str) -> Result<Option<EnclosingTable>, RowsError> {
     let address = address.strip_prefix("file://").unwrap_or(address);
     if address.contains("://") && !is_in_bucket(address) {
@@ -294,7 +295,8 @@ fn walk(
     Ok(())
 }
 
-/// Cameras name photos such as `_DSC0001.JPG`. Hadoop marks unfinished copies at the end of their names.
+/// Whether to skip a file or folder. Photos such as `_DSC0001.JPG` are read despite their underscore, and Hadoop's
+/// unfinished copies are skipped.
 fn is_hidden(name: &str) -> bool {
     address::is_hidden(name) && !images::is_camera_name(name) || name.ends_with("._COPYING_")
 }

@@ -57,7 +57,7 @@ fn is_image(file: &InputFile) -> bool {
 }
 
 /// Returns whether the files are read as images, which they are if at least half of them are images. The others,
-/// such as annotations, are then removed. Next to tables, a file such as `_plot.png` stays hidden.
+/// such as annotations, are then removed. Otherwise, images with hidden names such as `_plot.png` are removed.
 pub(super) fn select(files: &mut Vec<InputFile>, notes: &mut Vec<String>) -> bool {
     let is_hidden = |file: &InputFile| is_camera_name(file.name.rsplit('/').next().unwrap_or_default());
     let (images, others): (Vec<&InputFile>, Vec<&InputFile>) = files.iter().partition(|file| is_image(file));

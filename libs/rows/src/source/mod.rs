@@ -71,6 +71,7 @@ pub const TABLE: &str = "input";
 /// Maximum number of rows in a batch. A model receives one batch at a time, or a smaller part of it.
 pub const BATCH_ROWS: usize = 8192;
 pub const LARGE_BATCH_ROWS: usize = 4 * BATCH_ROWS;
+const ALL_ROWS: Range<u64> = 0..u64::MAX;
 
 /// The rows to read.
 #[derive(Debug, Clone, Default)]
@@ -117,7 +118,7 @@ pub struct Source {
     is_repeatable: bool,
     /// Whether a query or a condition selects the rows.
     pub(crate) has_sql: bool,
-    /// The columns of a database that have lost digits.
+    /// The columns whose numbers were rounded when they were exported from a database.
     pub(crate) rounded: Vec<String>,
     /// Copy of standard input or of a query result. Dropping it deletes the file.
     _spooled: Option<NamedTempFile>,
@@ -132,7 +133,7 @@ impl Source {
         }
         if let Some(address) = selection.from.first().and_then(|from| database::DatabaseAddress::parse(from))
         {
-            return Self::database(&address?, selection, 0..u64::MAX, quarantine).await;
+            return Self::database(&address?, selection, ALL_ROWS, quarantine).await;
         }
         let mut catalog =
             Catalog::inspect(files::find(&selection.from).await?, &selection.text_options()).await?;
@@ -142,11 +143,11 @@ impl Source {
             declared: catalog.declared(),
             is_repeatable: true,
             notes: catalog.notes,
-            ..Self::over(opened, selection, 0..u64::MAX).await?
+            ..Self::over(opened, selection, ALL_ROWS).await?
         })
     }
 
-    /// Opens one part of a plan. `rows` counts the rows of the part that meet the condition.
+    /// Opens one part of a plan. `rows` is the range to read, among those rows of the part that pass the filter.
     pub async fn open_part(
         plan: &Plan,
         part: usize,
@@ -205,7 +206,7 @@ impl Source {
                 Ok(Self {
                     _spooled: Some(kept),
                     declared: catalog.declared(),
-                    ..Self::over(opened, selection, 0..u64::MAX).await?
+                    ..Self::over(opened, selection, ALL_ROWS).await?
                 })
             }
         }
@@ -235,11 +236,10 @@ impl Source {
         let bucket = None;
         let folder = None;
         let opened = CatalogTable { table, origins, bucket, known_rows: None, bytes: 0, bytes_read, folder };
-        Ok(Self { notes, ..Self::over(opened, selection, 0..u64::MAX).await? })
+        Ok(Self { notes, ..Self::over(opened, selection, ALL_ROWS).await? })
     }
 
-    /// Applies the query, the filter and the limit of `selection`. `range` selects among the resulting rows, and
-    /// `0..u64::MAX` means all.
+    /// Applies the query, the filter and the limit of `selection`. `range` selects among the resulting rows.
     async fn over(opened: CatalogTable, selection: &Selection, range: Range<u64>) -> Result<Self, RowsError> {
         let CatalogTable { table, origins, bucket, mut known_rows, bytes, bytes_read, folder } = opened;
         // Filters gather rows until a batch is full, which would be gigabytes of images.
@@ -286,7 +286,7 @@ impl Source {
         if has_sql {
             rows = float_literals::round_in_plan(rows)?;
         }
-        let is_part = range != (0..u64::MAX);
+        let is_part = range != ALL_ROWS;
         if is_part || selection.limit.is_some() {
             let count = (range.end != u64::MAX).then(|| (range.end - range.start) as usize);
             rows = rows.limit(range.start as usize, count.or(selection.limit))?;
@@ -365,11 +365,13 @@ impl Source {
         )
     }
 
+    /// The name of the hidden column that holds the original text of `name`, if the output keeps that text.
     fn kept_as(&self, name: &str) -> Option<String> {
         self.keeps_texts.then(|| hidden_columns::written(name))
     }
 
-    /// A column of a text file that changes its type is read as cells, since the guessed type may have lost something.
+    /// The indexes of the kept columns. If the output gives a column of a text file another type, its original text
+    /// is read, because converting it to the guessed type first could lose information.
     fn kept_indexes(&self, finder: &Finder<'_>, kept: &[String]) -> Result<Vec<usize>, RowsError> {
         let index = |name: &String| {
             let cells = self.types.new_type(name).map(|_| hidden_columns::written(name));
@@ -608,7 +610,7 @@ impl Planner {
         let opened = self.catalog.open(&self.catalog.all(), &selection.csv, uncounted)?;
         Ok(Source {
             declared: self.catalog.declared(),
-            ..Source::over(opened, selection, 0..u64::MAX).await?
+            ..Source::over(opened, selection, ALL_ROWS).await?
         })
     }
 

@@ -33,25 +33,26 @@ const TRANSACTION_TIMEOUT_MS: &str = "45000";
 /// A client that has been unresponsive for this long loses its partitions.
 const SESSION_TIMEOUT_MS: &str = "10000";
 
-/// Longest wait for the client to request its first token, which it does at once.
+/// Longest wait for the client to request its first OAuth token, which it does at once.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const GROUP: &str = "group.id";
 /// Interval at which the reader looks for new partitions. The default of Kafka's client is 5 minutes.
 const PARTITIONS_EVERY: (&str, &str) = ("topic.metadata.refresh.interval.ms", "5000");
-/// A batch takes as long as the limits of its model allow. With the default of 5 minutes, a slow one would cost the
-/// partitions and never be committed.
+/// A batch takes as long as the limits of its model allow. With the default of 5 minutes, the reader would lose its
+/// partitions during a slow batch, so that batch would never be committed.
 const POLL_INTERVAL_MAX: (&str, &str) = ("max.poll.interval.ms", "3600000");
-/// Messages that wait in the reader. The default of 64 MiB costs memory, and has left the CPU's cache when it is read.
+/// Size of the reader's queue of fetched messages. The default of 64 MiB costs memory, and messages would have left
+/// the CPU's cache by the time they are read.
 const PREFETCH_KIB: (&str, &str) = ("queued.max.messages.kbytes", "8192");
-/// Pause of a reader whose queue is full. After the default of a second, a fast model has long emptied it.
+/// Pause of a reader whose queue is full. With the default of a second, a fast model would run out of messages.
 const FULL_QUEUE_PAUSE: (&str, &str) = ("fetch.queue.backoff.ms", "10");
 /// The default of Kafka's client. A member learns of a rebalance with its next heartbeat.
 const HEARTBEAT_EVERY: (&str, u32) = ("heartbeat.interval.ms", 3_000);
-/// Longest wait for the settings of a topic, which only serve a warning.
+/// Longest wait for the settings of a topic, which are only needed to warn about its retention.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for each poll that looks for a refusal. The client reports a refusal only when it is polled, and
-/// repeats the request until then.
+/// Time for each poll that checks whether the brokers have refused a request. The client reports that only when it
+/// is polled, and repeats the request until then.
 pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(200);
 /// Longest time for reading the newest messages of a topic.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -149,7 +150,7 @@ pub(super) struct Setup<'a> {
     /// Whether a schema registry describes the values.
     pub(super) has_schemas: bool,
     pub(super) resets: Arc<OffsetResets>,
-    /// See [`Stream::started_in`].
+    /// The consumer group in which the stream already has offsets. See [`Stream::started_in`].
     started_in: Mutex<Option<String>>,
 }
 
@@ -267,14 +268,14 @@ impl<'a> Setup<'a> {
             .set("enable.partition.eof", "true")
             .set("auto.offset.reset", "earliest");
         let reader: KafkaConsumer = config.create_with_context(self.reader_context())?;
-        // Closing a client can block for long if the brokers are down.
+        // The client is never closed, because closing can block for a long time if the brokers are down.
         let reader = std::mem::ManuallyDrop::new(reader);
         if self.tokens.are_configured() {
             drop(reader.poll(TOKEN_TIMEOUT));
         }
         let mut partitions = partitions(&reader, topic, SAMPLE_TIMEOUT / 2)?;
         let mut unfinished = partitions.count();
-        // The last offset of a partition may be a transaction marker.
+        // Several offsets of each partition are read, because the last may be a transaction marker and not a message.
         let each = (SAMPLE_MESSAGES / unfinished.max(1)).max(4);
         partitions.set_all_offsets(Offset::OffsetTail(each as i64))?;
         reader.assign(&partitions)?;

@@ -37,7 +37,7 @@ const TRIED_MAX: usize = 20 * MESSAGES_MAX;
 
 /// Reasons why a batch was not processed.
 pub(super) enum BatchError {
-    /// The messages are read again at once: the ones at fault are known now.
+    /// The messages are read again at once: the broker rejected predictions that the next attempt will single out.
     RetryNow,
     /// The messages are read again after a pause, by these clients or by the next owner of their partitions.
     RetryLater(String),
@@ -149,6 +149,7 @@ impl<'a> Exchange<'a> {
         let scored = match self.pending.get_mut().take() {
             None if messages.is_empty() => return self.accept_partitions(status),
             None => self.score(scorer, &messages),
+            // Commits the earlier batch on another thread while the new messages are scored.
             Some((mut earlier, results)) => {
                 let dead = results.dead;
                 let exchange = &*self;
@@ -159,7 +160,8 @@ impl<'a> Exchange<'a> {
                         exchange.commit(written, results)?;
                         // Reading must wait until now, because a rebalance must not happen during a
                         // transaction.
-                        Ok(if is_full { exchange.read(Vec::new(), true) } else { GatheredBatch::default() })
+                        let has_work = true;
+                        Ok(if is_full { exchange.read(Vec::new(), has_work) } else { GatheredBatch::default() })
                     });
                     let scored = exchange.score(scorer, &messages);
                     (committing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), scored)
@@ -190,6 +192,7 @@ impl<'a> Exchange<'a> {
         for (topic, _) in targets.into_iter().filter(|(_, is_needed)| *is_needed) {
             self.require_topic(topic).map_err(|reason| self.rewind_reader(&messages, reason))?;
         }
+        // With a backlog and nothing to retry, the commit is left to the next call, where it overlaps with scoring.
         if has_backlog && self.tried.is_empty() {
             *self.pending.get_mut() = Some((messages, scored));
             return Ok(());
@@ -258,7 +261,7 @@ impl<'a> Exchange<'a> {
     }
 
     /// Writes the predictions, has them logged, and commits the offsets. So a committed prediction is always
-    /// in the log, and a failure of the very last step logs its batch twice.
+    /// in the inference log, and a failure of the very last step logs its batch twice.
     fn commit(&self, messages: &[OwnedMessage], scored: ScoredBatch) -> Result<(), CommitError> {
         let ScoredBatch { scoring_results, before_commit, .. } = scored;
         let log = || before_commit.into_iter().try_for_each(|log| log()).map_err(CommitError::NotLogged);
@@ -267,7 +270,7 @@ impl<'a> Exchange<'a> {
         let offsets = offsets(next.collect())?;
         let written = self.write(messages, scoring_results);
         if !self.stream.is_exactly_once {
-            // Consumers see whatever the broker has taken.
+            // Without a transaction, consumers see even a partly written batch, so that is logged too.
             if written.is_ok() || self.writer.context().has_taken_any() {
                 log()?;
             }
@@ -295,8 +298,8 @@ impl<'a> Exchange<'a> {
         status.reason.clear();
     }
 
-    /// If partitions are taken away, the rest of the pending batch is scored again, because its counts include their
-    /// messages.
+    /// Reads the next batch. If a rebalance takes partitions away, the remaining messages of the pending batch are
+    /// scored again, because the counts prepared for that batch include messages of the lost partitions.
     fn gather(&mut self, status: &mut StreamStatus) -> Result<Vec<OwnedMessage>, BatchError> {
         let prefetched = std::mem::take(&mut self.prefetched);
         let has_work = self.pending.get_mut().is_some();
@@ -379,7 +382,7 @@ impl<'a> Exchange<'a> {
         for (index, result) in self.writer.context().take() {
             let Some(message) = messages.get(index) else { continue };
             let sent = match result {
-                // A prediction that is not in the log is computed again.
+                // A prediction that is not in the inference log does not count as taken, so it is computed again.
                 Ok(()) if !is_exactly_once && matches!(error, CommitError::Kafka(_)) => SendResult::Taken,
                 Err(error) if error.rdkafka_error_code().is_some_and(is_message_rejected) => {
                     if self.sent(message).is_some() {
@@ -480,7 +483,8 @@ impl<'a> Exchange<'a> {
         let Ok(positions) = self.reader.position() else { return };
         let scored = self.pending.get_mut().as_ref().map_or(0, |(messages, _)| messages.len());
         let pending = (scored + self.prefetched.len()) as u64;
-        // The lag leaves out offered partitions, so it cannot show that the wait for them is over.
+        // The status thread may declare the problem solved from the lag. The lag leaves out partitions that are
+        // offered but not yet accepted, so no problem is passed on while there are any.
         let reason = if self.reader.context().rebalances.has_offer() { "" } else { reason };
         let group = self.group.to_owned();
         let oldest_ms = self.oldest_ms;

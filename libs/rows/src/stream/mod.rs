@@ -88,7 +88,7 @@ pub struct Stream {
     pub is_exactly_once: bool,
     /// Position where a group begins that has not read anything yet.
     pub start: Start,
-    /// The group in which this stream is known to have had offsets of its topic. `start` does not apply to it.
+    /// The consumer group in which this stream has committed offsets before. `start` does not apply to that group.
     pub started_in: Option<String>,
     /// Settings of librdkafka, such as `security.protocol`, and of a schema registry.
     pub properties: BTreeMap<String, String>,
@@ -143,8 +143,8 @@ pub trait MessageScorer {
     /// Returns one result for each message. Blocks the thread.
     fn score(&mut self, messages: &[IncomingMessage<'_>]) -> Result<Vec<OutgoingMessage>, String>;
 
-    /// Returns the work of counting and logging the predictions of the last call, which is due when nothing
-    /// but their commit remains. Further messages may be scored before that.
+    /// Returns a callback that counts and logs the predictions of the last call to `score`. It is run just before
+    /// they are committed. Further messages may be scored in the meantime.
     fn before_commit(&mut self) -> BeforeCommit {
         Box::new(|| Ok(()))
     }
@@ -200,7 +200,9 @@ pub fn run(
     let mut translator;
     let scorer: &mut dyn MessageScorer = match registry {
         Some((settings, parts)) => {
-            translator = Translator::connect(scorer, settings, (from, topic(&stream.to)?.1), parts)?;
+            // Wraps the scorer, to decode messages and encode predictions with the registry's schemas.
+            let (_, output_topic) = topic(&stream.to)?;
+            translator = Translator::connect(scorer, settings, (from, output_topic), parts)?;
             &mut translator
         }
         None => scorer,
@@ -224,7 +226,7 @@ fn exchange_for_ever(
     let mut tried = SendAttempts::new();
     let mut backoff = Backoff::new(TRY_AGAIN_MIN, TRY_AGAIN_MAX);
     let mut last_reported = Instant::now();
-    let mut early_deletion = None;
+    let mut retention_warning = None;
     report_status(&status);
     loop {
         let mut exchange = match Exchange::open(stream, setup, watchdog, &mut tried) {
@@ -257,13 +259,13 @@ fn exchange_for_ever(
                 if measured.solved.is_some_and(|reason| reason == status.reason) {
                     status.reason.clear();
                 }
-                early_deletion = measured.warning;
+                retention_warning = measured.warning;
             }
             exchange.request_status(status_thread, &status.reason);
             last_reported = Instant::now();
             status.started_in = setup.started_in();
             let mut warnings = setup.resets.warnings();
-            warnings.extend([early_deletion.clone(), scorer.warning()].into_iter().flatten());
+            warnings.extend([retention_warning.clone(), scorer.warning()].into_iter().flatten());
             if status.reason.is_empty() && !warnings.is_empty() {
                 report_status(&StreamStatus {
                     reason: warnings.join(". Also, "),

@@ -47,7 +47,8 @@ pub(super) fn positions(
     };
     let positions = committed(reader, partitions, COMMITTED_TIMEOUT).map_err(to_reason)?;
     for mut partition in positions.elements() {
-        // The start position was committed before. A partition that is added later holds only new messages.
+        // `begin` has committed any start position other than the earliest. A partition that was added since then
+        // holds only new messages, so it is read from its beginning too.
         if partition.offset() == Offset::Invalid {
             partition.set_offset(Offset::Beginning).map_err(to_reason)?;
         }
@@ -55,10 +56,10 @@ pub(super) fn positions(
     Ok(positions)
 }
 
-/// Whether the group has no offset in the topic. False if the offsets cannot be read now: the brokers have
-/// just responded, so another member is committing some.
+/// Whether the group has no offset in the topic. Returns false if the offsets cannot be read: the caller has just
+/// reached the brokers, so the likely cause is that another member is committing offsets.
 pub(super) fn has_none(reader: &KafkaConsumer, topic: &str) -> bool {
-    // A name such as `^payments-.*` is a pattern.
+    // A name such as `^payments-.*` is a pattern, for which the partitions of all topics are listed.
     let partitions =
         partitions_of(reader, Some(topic).filter(|name| !name.starts_with('^')), COMMITTED_TIMEOUT);
     partitions
@@ -116,10 +117,11 @@ pub(super) fn begin(
     // start time.
     let mut start_offsets = TopicPartitionList::new();
     for partition in partitions.elements() {
-        let end = || reader.fetch_watermarks(partition.topic(), partition.partition(), BROKER_TIMEOUT);
+        // The watermarks are the first offset and the end offset of the partition.
+        let watermarks = || reader.fetch_watermarks(partition.topic(), partition.partition(), BROKER_TIMEOUT);
         let offset = match partition.offset() {
             at @ Offset::Offset(_) => at,
-            _ => Offset::Offset(watchdog.watch(end)?.1),
+            _ => Offset::Offset(watchdog.watch(watermarks)?.1),
         };
         start_offsets.add_partition_offset(partition.topic(), partition.partition(), offset)?;
     }

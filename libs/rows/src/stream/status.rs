@@ -66,6 +66,7 @@ impl StatusThread {
                 let lag =
                     observer.as_ref().and_then(|(_, observer)| lag(observer, input_topic, &positions).ok());
                 let lag = lag.map(|lag| lag + pending);
+                // If the consumer's offset was reset, the partition's oldest offset helps to explain why.
                 setup.resets.find_causes(|topic, partition| {
                     let (_, client) = observer.as_ref()?;
                     let (oldest_offset, _) = client.fetch_watermarks(topic, partition, CHECK_TIMEOUT).ok()?;

@@ -1,6 +1,6 @@
-//! Posterior distributions (beliefs) of the mean reward of an arm. A belief is a distribution, with its
-//! density on a scale on which it is smooth, and the points at which that density changes.
-//! Numerical integration works on panels: the intervals between these points.
+//! Posterior distributions (beliefs) of the mean reward of an arm. For numerical integration, a density is
+//! expressed on a scale on which it is smooth. That scale is cut into intervals, called panels, which are narrow near
+//! the peak and wider in the tails. The width of the peak is called its spread.
 
 use super::error::{BanditError, finite, positive};
 use super::quadrature::{PanelValues, RULE};
@@ -8,7 +8,7 @@ use super::quadrature::{PanelValues, RULE};
 /// Densities below this share of their peak are ignored: e^-46 is 1e-20.
 const LN_NEGLIGIBLE: f64 = -46.0;
 
-/// Ends of the panels in spreads from the peak. Further ends are found by doubling the last one.
+/// Distances from the peak at which panels end, as multiples of the spread. After the last, the distance doubles.
 const STEPS: [f64; 7] = [1.0, 2.0, 3.0, 4.0, 6.0, 8.0, 12.0];
 
 /// Number of doublings after which even a heavy tail is truncated.
@@ -130,8 +130,7 @@ impl Belief {
         Density { belief: *self, peak }
     }
 
-    /// Points along the scale at which the density changes, in order. The first and the last enclose the
-    /// range in which it matters.
+    /// The ends of the panels, in ascending order. The density is ignored before the first and after the last.
     pub(crate) fn points(&self) -> Vec<f64> {
         let density = self.density();
         let peak = self.peak();

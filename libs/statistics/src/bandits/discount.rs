@@ -16,8 +16,7 @@ use crate::sums::Moments;
 /// Number of fractional bits in a power of γ.
 const POWER_BITS: u32 = 62;
 
-/// Number of fractional bits in a weight. With them, the sum of a metric has at most 119 bits, so it fits
-/// into its integer.
+/// Number of fractional bits in a weight. A weighted sum of rewards then has at most 119 bits, and fits an `i128`.
 const WEIGHT_BITS: u32 = 40;
 
 /// Number of a batch. It must grow with time, such as the number of elapsed evaluation intervals. A Raft log
@@ -123,20 +122,20 @@ impl ArmRewards {
         let mut sum = 0i128;
         for (batch, sums) in &self.batches {
             let weight = i128::from(discount.weight(now.0.saturating_sub(batch.0)));
-            let weighed = i128::from(sums.count()).checked_mul(weight);
-            count = weighed.and_then(|part| count.checked_add(part)).ok_or_else(overflow)?;
-            let weighed = sums.sum_units().checked_mul(weight);
-            sum = weighed.and_then(|part| sum.checked_add(part)).ok_or_else(overflow)?;
+            let weighted = i128::from(sums.count()).checked_mul(weight);
+            count = weighted.and_then(|part| count.checked_add(part)).ok_or_else(overflow)?;
+            let weighted = sums.sum_units().checked_mul(weight);
+            sum = weighted.and_then(|part| sum.checked_add(part)).ok_or_else(overflow)?;
         }
-        let mut weighed = Discounted { count, sum, squares_around_mean: 0.0 };
-        let mean = weighed.mean().unwrap_or(0.0);
+        let mut weighted = Discounted { count, sum, squares_around_mean: 0.0 };
+        let mean = weighted.mean().unwrap_or(0.0);
         for (batch, sums) in &self.batches {
             let weight = discount.weight(now.0.saturating_sub(batch.0)) as f64 / units(WEIGHT_BITS);
-            let within = sums.variance().unwrap_or(0.0) * (sums.count() as f64 - 1.0);
+            let squares_in_batch = sums.variance().unwrap_or(0.0) * (sums.count() as f64 - 1.0);
             let deviation = sums.mean().unwrap_or(mean) - mean;
-            weighed.squares_around_mean += weight * (within + sums.count() as f64 * deviation * deviation);
+            weighted.squares_around_mean += weight * (squares_in_batch + sums.count() as f64 * deviation * deviation);
         }
-        Ok(weighed)
+        Ok(weighted)
     }
 }
 

@@ -22,8 +22,8 @@ pub const MOVED_PPM_MIN: u32 = 10_000;
 pub enum Explore {
     /// Most traffic goes to the arm with the highest mean, and a share is spread evenly.
     EpsilonGreedy(Epsilon),
-    /// All traffic goes to the arm that could still be the best. With a discount this is discounted UCB,
-    /// whose `2 B √ξ` equals `alpha · √2`.
+    /// All traffic goes to the arm with the highest upper confidence bound (UCB). With a discount this is the
+    /// discounted UCB of Garivier and Moulines, where `alpha · √2` is the factor that they write as `2 B √ξ`.
     Ucb1 {
         /// Width of the confidence bound, 0 or more. Use 1 for rewards in 0 to 1.
         alpha: f64,
@@ -37,7 +37,8 @@ pub enum Explore {
     },
 }
 
-/// Tolerance for rounding errors such as that of 0.07 times a million, so that no part is lost.
+/// Tolerance for converting a share to parts per million. Without it, floating-point error could make the result
+/// round to one part too many or too few.
 const ROUNDING_PPM: f64 = 1e-6;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -45,6 +46,7 @@ pub struct Policy {
     explore: Explore,
     model: RewardModel,
     discount: Discount,
+    /// The floor and the ceiling of each arm's share of the traffic.
     bounds: Bounds,
 }
 

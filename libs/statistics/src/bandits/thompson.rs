@@ -1,8 +1,9 @@
 //! Thompson sampling without random numbers. The probability that each arm is the best is computed by
 //! quadrature, so it can be published, and every node assigns requests by a hash.
 //!
-//! `P(a best) = ∫ f_a ∏_{j≠a} F_j` (Thompson 1933). All densities are computed on a scale on which they are
-//! smooth, which is the log-odds for rates. The panels end where the density of any arm changes. The
+//! `P(a best) = ∫ f_a ∏_{j≠a} F_j` (Thompson 1933), where `f` is an arm's density and `F` its distribution function.
+//! All densities are computed on a scale on which they are smooth, which is the log-odds for rates. The integral
+//! is summed over intervals, called panels, which are narrow near the peak of any arm. The
 //! distribution function of an arm is the running integral of its density on the same panels. Therefore the
 //! result is exact even for extreme cases, such as a million observations next to three, or Jeffreys' prior.
 
@@ -13,8 +14,8 @@ use super::quadrature::{NODES, PanelValues, RULE};
 /// Largest number of arms, since the effort grows with its square.
 pub const ARMS_MAX: usize = 64;
 
-/// A panel that is narrower than this share of the narrowest spread is merged with the next one. The rule is
-/// exact on panels that are several spreads wide.
+/// A panel that is narrower than this share of the narrowest spread (the width of a density's peak) is merged with
+/// the next one. That costs no accuracy, because the quadrature rule is exact on panels several spreads wide.
 const PANEL_SPREADS_MIN: f64 = 0.4;
 
 /// Comparison of an arm with all others.

@@ -13,11 +13,12 @@ use crate::distribution::chi_squared_upper_tail;
 pub const ELEMENTS_MAX: usize = 512;
 /// The mean of fewer vectors would reveal too much about each.
 pub const VECTORS_MIN: u64 = 50;
-/// Fewer current vectors do not show their own spread.
+/// With fewer current vectors, their variance cannot be estimated.
 const CURRENT_MIN: u64 = 10;
 /// The number of vectors whose inner products are used to estimate the covariance.
 const KEPT_MAX: usize = 256;
-/// The share of the significance level that this test has. Its p-value is an approximation, so some of the level stays unused.
+/// This test gets only this share of the significance level, so its p-value is divided by it. The share leaves a
+/// safety margin, because the p-value is an approximation.
 const LEVEL_SHARE: f64 = 0.3;
 
 /// A running sum of distinct vectors.
@@ -30,7 +31,7 @@ pub struct VectorSum {
     mean: Vec<f64>,
     /// The sum of all squared distances from the mean (Welford).
     squares: f64,
-    /// The vectors with the smallest hashes.
+    /// A random sample for estimating the covariance: the vectors with the smallest hashes.
     kept: BTreeMap<u64, Vec<f64>>,
 }
 
@@ -140,7 +141,9 @@ impl MeanVector {
     /// `None` if the current vectors are too few.
     pub fn drift(&self, current: &VectorSum) -> Option<Drift> {
         if current.has_other_lengths || current.count > 0 && current.length != self.length {
-            return Some(DriftMethod::OtherLength.drift_result(1.0, 0.0));
+            let score = 1.0;
+            let p_value = 0.0;
+            return Some(DriftMethod::OtherLength.drift_result(score, p_value));
         }
         if current.count < CURRENT_MIN {
             return None;
@@ -150,10 +153,11 @@ impl MeanVector {
         let n = current.count as f64;
         let distance: f64 =
             self.mean.iter().zip(&current.mean).map(|(one, other)| (f64::from(*one) - other).powi(2)).sum();
+        // Subtracts the squared distance that sampling noise alone is expected to cause.
         let excess = distance - t1 / m - current.variance() / n;
         let degrees = (t2 * (t2 / t3).powi(2)).max(1.0);
         let statistic = degrees + excess * (degrees / t2).sqrt() / (1.0 / m + 1.0 / n);
-        // The squares of huge numbers are infinite.
+        // Huge values overflow when they are squared, which makes the statistic NaN. That gets a p-value of 0.
         let p_value =
             if statistic.is_nan() { 0.0 } else { chi_squared_upper_tail(statistic, degrees).ok()? };
         Some(

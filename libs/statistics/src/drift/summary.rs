@@ -4,6 +4,8 @@
 //! Numbers are kept as bins of about equal counts. The bins give the reference's distribution function exactly at
 //! their edges. So the Kolmogorov–Smirnov distance that is computed here is a lower bound of that of the raw values,
 //! and summarizing causes no false alarm.
+//!
+//! Frequent categories are stored by name ("named"). The remaining, unnamed ones share a single count, `other`.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -23,12 +25,12 @@ pub const CATEGORY_BYTES_MAX: usize = 100;
 const CATEGORIES_PER_BIN: usize = 4;
 /// If the unnamed categories hold at most this share of the rows, the choice of the named ones biases no test.
 const OTHER_SHARE_NEGLIGIBLE: f64 = 0.01;
-/// A category that is too rare to be named hardly ever has more rows among those that are counted.
+/// A likely upper bound on the reference's count of a category that was too rare to be named.
 const UNNAMED_ROWS_MAX: u64 = 4 * GROUP_ROWS_MIN;
 /// Numbers with a smaller relative difference stay in one bin, because reading a summary from JSON may change the
 /// last digit of an edge.
 const DISTANCE_MIN: f64 = 1e-12;
-/// The key of all unnamed categories. It is longer than any named one.
+/// Length of the key under which the unnamed categories are counted. It is too long to collide with a named one.
 const OTHER_BYTES: usize = CATEGORY_BYTES_MAX + 1;
 
 /// The numbers above the edge of the bin before, up to this bin's edge.
@@ -176,7 +178,7 @@ pub(super) fn total(bins: &[Bin]) -> f64 {
     bins.iter().map(|bin| bin.count as f64).sum()
 }
 
-/// A value that fills a bin alone gets one of its own.
+/// Divides the numbers into bins of about equal counts. A value that is frequent enough to fill a bin gets its own.
 fn in_bins(sorted: &[f64], bins: usize) -> Vec<Bin> {
     let least = GROUP_ROWS_MIN as usize;
     let target = sorted.len().div_ceil(bins.max(1)).max(least);
@@ -255,8 +257,8 @@ pub(super) fn category_counts(values: &ColumnValues) -> BTreeMap<String, u64> {
     }
 }
 
-/// Categories that are named because they were frequent are more frequent in the reference than in new data. If that
-/// could matter, one half of the rows chooses the categories, and the other half is counted.
+/// Names the most frequent categories. Choosing and counting them on the same rows overstates their shares. If that
+/// bias could matter, they are chosen on a random half of the rows, and counted on the other half.
 fn in_categories(counts: &BTreeMap<String, u64>, named_max: usize) -> Summary {
     let counted = |chosen_by: &BTreeMap<String, u64>, counts: &BTreeMap<String, u64>| {
         let may_be_named =
@@ -293,9 +295,9 @@ pub fn scrambled(row: u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// The counts of the reference and of the current values, with the unnamed categories as one. One that is far
-/// more frequent now than an unnamed one can have been stays separate, with the most rows that the reference
-/// can have of it.
+/// The counts of the reference and of the current values, with the unnamed categories merged into one.
+/// An unnamed category stays separate if it is now far more frequent than it can have been in the reference. Its
+/// count in the reference is unknown, so the upper bound from `unnamed_rows_max` is used.
 pub(super) fn with_other(
     named: &BTreeMap<String, u64>,
     mut other: u64,
@@ -321,6 +323,7 @@ pub(super) fn with_other(
     (reference, current)
 }
 
+/// Estimates the most rows that any one unnamed category had in the reference.
 /// If the summary may have run out of space, an unnamed category may be nearly as frequent as the named ones.
 fn unnamed_rows_max(named: &BTreeMap<String, u64>) -> u64 {
     let mut counts = Vec::from_iter(named.values().copied());

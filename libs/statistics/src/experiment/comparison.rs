@@ -1,7 +1,7 @@
 //! Compares one metric of an experiment's arm with that of the control. A unit is the entity that is
 //! randomized, such as a user, and a stratum is a period with one traffic split.
 //!
-//! One asymptotic confidence sequence serves all sizes. Few events show too small a variance, so until there
+//! One asymptotic confidence sequence serves all sample sizes. Few events understate the variance, so until there
 //! are enough, the interval of a bounded metric has a minimum width. Only events of independent units count
 //! for that: if units send many rewards, counts are divided by their [design effect](Repetition).
 
@@ -11,8 +11,8 @@ use crate::error::{InferenceError, finite};
 use crate::quantity::{Alpha, Interval};
 use crate::sums::{ArmSums, Moments, Repetition, observations_needed, stratified_difference};
 
-/// The sequence is tuned in units. Further rewards of a unit count as new ones, so that the tuning moves on when the same
-/// units return.
+/// The confidence sequence measures the sample size in units. A unit with more rewards than this counts as several
+/// units, so that the sample size keeps growing when the same units return.
 const REWARDS_PER_UNIT_MAX: f64 = 20.0;
 
 /// Whether larger or smaller values are better.
@@ -146,6 +146,7 @@ pub fn compare(
         bounds => bounds.map(|(lower, upper)| upper - lower),
     };
     let effect = stratified_difference(control, arm)?;
+    // How far one independent event can move the mean. It sets the interval's minimum width, and 0 sets none.
     let step = match range {
         _ if large && effect.variance > 0.0 => 0.0,
         Some(range) => repetition.design_effect * range / smaller as f64,

@@ -37,7 +37,7 @@ pub struct Design {
     pub guardrails: Vec<GuardrailSpec>,
     /// Chance of ever raising a false alarm about the sample ratio.
     pub sample_ratio_alpha: Alpha,
-    /// Number of observations at which the intervals are tightest.
+    /// The confidence sequence, which sets the number of observations at which the intervals are tightest.
     pub sequence: AsymptoticSequence,
 }
 
@@ -106,7 +106,7 @@ impl GuardrailSpec {
 #[derive(Debug, Clone, PartialEq)]
 pub struct ArmData<'sums> {
     pub primary: &'sums ArmSums,
-    /// Sums of each guardrail's metric, in the plan's order.
+    /// Sums of each guardrail's metric, in the order of [`Design::guardrails`].
     pub guardrails: Vec<&'sums ArmSums>,
     /// P-value that the previous evaluation returned for this arm.
     pub before: RunningPValue,
@@ -125,7 +125,7 @@ pub struct ArmResult {
     pub p_adjusted: f64,
     /// Whether the arm is better than the control. `Fail` means that it is worse.
     pub better: TestResult,
-    /// Whether the arm is within the margin of each guardrail, in the plan's order.
+    /// Whether the arm is within the margin of each guardrail, in the order of [`Design::guardrails`].
     pub guardrails: Vec<TestResult>,
 }
 
@@ -150,7 +150,7 @@ impl ArmResult {
 pub enum Recommendation {
     /// Units are lost, duplicated or in the wrong arm. No comparison is valid until the cause is found.
     SampleRatioMismatch {
-        /// Always-valid p-value of the ratios; 0 if there is a leak.
+        /// Always-valid p-value of the ratios; 0 if `leaks` is not empty.
         p_value: f64,
         /// Units in arms with a weight of 0.
         leaks: Vec<Leak>,
@@ -197,15 +197,15 @@ pub struct ExperimentResult {
 /// Returns an error if lists that belong together differ in length, if a margin is negative or NaN, or if a
 /// bounded metric has an empty range. Too few samples are not an error; the arm's verdict reports them.
 pub fn decide(
-    plan: &Design,
+    design: &Design,
     arms: &[ArmData<'_>],
     exposures: &[StratumCounts],
     ratio_before: RunningPValue,
 ) -> Result<ExperimentResult, InferenceError> {
-    check(plan, arms, exposures)?;
+    check(design, arms, exposures)?;
     let sample_ratio = SequentialSampleRatio::DEFAULT.evaluate(exposures, ratio_before);
-    let mut results = compare_all(plan, arms)?;
-    correct(plan, &mut results)?;
+    let mut results = compare_all(design, arms)?;
+    correct(design, &mut results)?;
 
     let leaks = leaks(exposures);
     let winner =
@@ -213,7 +213,7 @@ pub fn decide(
     let harmful: Vec<usize> =
         results.iter().filter(|result| result.harmful()).map(|result| result.arm).collect();
 
-    let recommendation = if !leaks.is_empty() || sample_ratio.get() <= plan.sample_ratio_alpha.get() {
+    let recommendation = if !leaks.is_empty() || sample_ratio.get() <= design.sample_ratio_alpha.get() {
         Recommendation::SampleRatioMismatch { p_value: sample_ratio.get(), leaks }
     } else if let Some(winner) = winner {
         Recommendation::Winner { arm: winner.arm }
@@ -225,7 +225,7 @@ pub fn decide(
     Ok(ExperimentResult { recommendation, arms: results, sample_ratio })
 }
 
-fn check(plan: &Design, arms: &[ArmData<'_>], exposures: &[StratumCounts]) -> Result<(), InferenceError> {
+fn check(design: &Design, arms: &[ArmData<'_>], exposures: &[StratumCounts]) -> Result<(), InferenceError> {
     if arms.len() < 2 {
         return Err(InferenceError::TooFew {
             what: "arms of an experiment",
@@ -243,31 +243,31 @@ fn check(plan: &Design, arms: &[ArmData<'_>], exposures: &[StratumCounts]) -> Re
         }
     }
     for arm in arms {
-        if arm.guardrails.len() != plan.guardrails.len() {
+        if arm.guardrails.len() != design.guardrails.len() {
             return Err(InferenceError::WrongLength {
                 what: "an arm's list of guardrail metrics",
                 got: arm.guardrails.len(),
-                expected: plan.guardrails.len(),
+                expected: design.guardrails.len(),
             });
         }
     }
-    plan.primary.check()?;
-    for guardrail in &plan.guardrails {
+    design.primary.check()?;
+    for guardrail in &design.guardrails {
         guardrail.check()?;
     }
     Ok(())
 }
 
-fn compare_all(plan: &Design, arms: &[ArmData<'_>]) -> Result<Vec<ArmResult>, InferenceError> {
+fn compare_all(design: &Design, arms: &[ArmData<'_>]) -> Result<Vec<ArmResult>, InferenceError> {
     let control = &arms[0];
     let settings = TestSettings {
-        alpha: plan.alpha,
-        samples_min: plan.samples_min,
+        alpha: design.alpha,
+        samples_min: design.samples_min,
         required_evidence: RequiredEvidence::Proven,
     };
     let mut results = Vec::with_capacity(arms.len() - 1);
     for (index, arm) in arms.iter().enumerate().skip(1) {
-        let comparison = compare(&plan.primary, control.primary, arm.primary, plan.alpha, &plan.sequence);
+        let comparison = compare(&design.primary, control.primary, arm.primary, design.alpha, &design.sequence);
         let samples = shared_samples(control.primary, arm.primary)?;
         let better = match &comparison {
             Ok(seen) => superior(seen.advantage, seen.interval, 0.0, samples, &settings),
@@ -280,35 +280,35 @@ fn compare_all(plan: &Design, arms: &[ArmData<'_>]) -> Result<Vec<ArmResult>, In
             p_value: arm.before.after(p_now),
             p_adjusted: 1.0,
             better,
-            guardrails: evaluate_guardrails(plan, control, arm)?,
+            guardrails: evaluate_guardrails(design, control, arm)?,
         });
     }
     Ok(results)
 }
 
 fn evaluate_guardrails(
-    plan: &Design,
+    design: &Design,
     control: &ArmData<'_>,
     arm: &ArmData<'_>,
 ) -> Result<Vec<TestResult>, InferenceError> {
     let sums = control.guardrails.iter().zip(&arm.guardrails);
-    plan.guardrails
+    design.guardrails
         .iter()
         .zip(sums)
-        .map(|(guardrail, (control, arm))| guardrail.judge(control, arm, plan.samples_min, &plan.sequence))
+        .map(|(guardrail, (control, arm))| guardrail.judge(control, arm, design.samples_min, &design.sequence))
         .collect()
 }
 
 /// Withdraws verdicts on the primary metric that are not significant after the correction. The direction
 /// comes from the arm's current interval, so a small p-value from an earlier difference in the opposite
 /// direction decides nothing on its own.
-fn correct(plan: &Design, results: &mut [ArmResult]) -> Result<(), InferenceError> {
+fn correct(design: &Design, results: &mut [ArmResult]) -> Result<(), InferenceError> {
     let p_values: Vec<f64> = results.iter().map(|result| result.p_value.get()).collect();
-    let adjusted = plan.correction.adjust(&p_values)?;
+    let adjusted = design.correction.adjust(&p_values)?;
     for (result, p_adjusted) in results.iter_mut().zip(adjusted) {
         result.p_adjusted = p_adjusted;
         let decided = matches!(result.better.verdict, Verdict::Pass | Verdict::Fail);
-        if decided && p_adjusted > plan.alpha.get() {
+        if decided && p_adjusted > design.alpha.get() {
             result.better.verdict = Verdict::Inconclusive(crate::verdict::Reason::StillOpen);
         }
     }

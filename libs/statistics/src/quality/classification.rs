@@ -37,8 +37,8 @@ pub(super) type SharedRanking = OnceCell<Ranking>;
 pub(super) enum MeanOver {
     /// The classes whose denominator is not 0.
     Defined,
-    /// The classes with a label, so that two versions have the same. A class that is never predicted has a
-    /// precision of 0.
+    /// The classes that occur among the labels, so that two versions are averaged over the same classes. A class that
+    /// is never predicted has a precision of 0.
     Labelled,
 }
 
@@ -149,8 +149,8 @@ impl ClassSample {
         })
     }
 
-    /// How many times larger the variance of a share is than with independent rows; at least 1. A share of 0 or 1 does
-    /// not show this, so then the rows of a unit count as equal (Kish 1965).
+    /// How many times larger the variance of a share is than with independent rows; at least 1. A share of 0 or 1 has
+    /// no variance to measure, so the rows of a unit are then assumed to be fully correlated (Kish 1965).
     pub(super) fn design_effect(&self, metric: Metric, units: &Units) -> f64 {
         let Some(Ok(Linearized { terms, .. })) = units
             .has_repeats()
@@ -182,7 +182,7 @@ impl ClassSample {
         Some(self.counts().and_then(|counts| estimate(&counts).ok_or_else(|| self.never_predicted(1))))
     }
 
-    /// `None` if the metric is not one for this classifier.
+    /// The metric's value, and each row's contribution to its sampling error. `None` if the metric does not apply.
     pub(super) fn linearized(
         &self,
         metric: Metric,
@@ -193,6 +193,7 @@ impl ClassSample {
             Metric::Auc => self.mean_of_rankings(Ranking::auc, shared),
             Metric::AveragePrecision => self.mean_of_rankings(Ranking::average_precision, shared),
             Metric::Accuracy => self.accuracy(),
+            // Each pair holds the weights of the labelled and of the predicted rows in the metric's denominator.
             Metric::Precision => self.mean_over_classes((0.0, 1.0), over),
             Metric::Recall => self.mean_over_classes((1.0, 0.0), over),
             Metric::F1 => self.mean_over_classes((0.5, 0.5), over),
@@ -337,7 +338,7 @@ impl ClassSample {
         })
     }
 
-    /// A few rows do not show the variance of their class's value, so it gets the largest that a share can have.
+    /// A rare class has too few rows to estimate its metric's variance, so the largest variance of a share is assumed.
     fn variance_if_rare(&self, rows: u64) -> Option<f64> {
         (!self.is_binary() && rows < UNITS_MIN as u64).then(|| 0.25 / rows as f64)
     }

@@ -70,7 +70,7 @@ impl RatioSample {
         Self { terms, denominator, value }
     }
 
-    /// `events` is the result of [`super::LabelledSample::events`].
+    /// `events` is the number of units with the rarer label, if the task is binary.
     pub fn measure(&self, units: &Units, events: Option<u64>) -> EstimateResult {
         units
             .require(self.terms.len(), "rows in the denominator", |row| self.terms[row].denominator != 0.0)?;
@@ -116,7 +116,8 @@ impl RatioSample {
         (self.numerator(row) - self.value * self.terms[row].denominator) / self.denominator
     }
 
-    /// How far one unit moves the value, as a mean that is weighted by the units' sizes.
+    /// How far a typical unit moves the value. This is the mean of the units' absolute contributions, each weighted by
+    /// itself, so that rare large amounts dominate it.
     fn scale(&self, units: &Units) -> f64 {
         let rows = self.terms.len();
         let sizes: f64 =

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::distribution::{normal_upper_quantile, normal_upper_tail};
 use crate::{Alpha, Interval, UNITS_MIN};
 
-/// The normal distribution has no tail beyond this many standard errors that an `f64` can hold.
+/// Beyond about this many standard errors, the normal tail probability is too small for an `f64`.
 const Z_MAX: f64 = 38.0;
 const BISECTIONS: usize = 60;
 
@@ -77,9 +77,9 @@ impl Estimate {
         Self { value, spread: Spread::Logarithm(if value > 0.0 { standard_error / value } else { 0.0 }) }
     }
 
-    /// An AUC or average precision whose rarest class has this many `units`. A few units often miss the rare
-    /// ones that rank badly, and then show too small a variance, so a term is added that soon vanishes with
-    /// more. At 0 and 1 the standard error is uninformative, and the value counts as a share of the units.
+    /// An AUC or average precision whose rarest class has this many `units`. A small sample often lacks the rare
+    /// units that rank badly, and so understates the variance. A correction is added, which shrinks as `units` grows.
+    /// At 0 and 1 the standard error is uninformative, and the value counts as a share of the units.
     pub(super) fn logit(value: f64, standard_error: f64, units: usize) -> Self {
         let slope = value * (1.0 - value);
         let units = units as f64;
@@ -88,7 +88,7 @@ impl Estimate {
     }
 
     /// A mean over classes with these numbers of `units`. A class without mistakes shows no variance, so each
-    /// adds that of one mistake, which soon becomes negligible.
+    /// class adds the variance that one mistake would cause. That is negligible for a class with many units.
     pub(super) fn mean_of_shares(value: f64, standard_error: f64, units: &[usize]) -> Self {
         let labelled = units.iter().filter(|units| **units > 0);
         let mistakes: f64 = labelled.clone().map(|units| (*units.max(&UNITS_MIN) as f64).powi(-2)).sum();

@@ -82,7 +82,7 @@ pub fn metrics(lists: &[ListScores], units: &Units) -> MetricValues {
         if !error.is_finite() {
             return Err("the numbers are too large".to_owned());
         }
-        // On the scale of a comparison, NDCG has no upper limit.
+        // `compare` divides the gains of all requests by one shared number, so its NDCG values can exceed 1.
         Ok(if values().any(|value| value > 1.0 + 1e-9) {
             Estimate::normal(value, error, 0.0, f64::MAX)
         } else {
@@ -91,8 +91,9 @@ pub fn metrics(lists: &[ListScores], units: &Units) -> MetricValues {
     })
 }
 
-/// Compares within the epochs in which both versions were assigned traffic. A version must not choose its own
-/// denominator, so both get the one with which the baseline keeps its NDCG.
+/// Compares within the epochs in which both versions were assigned traffic. NDCG's usual denominator depends on the
+/// items returned, so a version could lower it by returning worse items. Both versions therefore share one
+/// denominator, chosen so that the baseline's mean NDCG is unchanged.
 #[must_use]
 pub fn compare(sides: [&[AssignedList]; 2]) -> ListComparison {
     let mut measured = sides.map(|lists| {
@@ -133,7 +134,8 @@ pub fn compare(sides: [&[AssignedList]; 2]) -> ListComparison {
     }
 }
 
-/// Users may not rate a bad list, which would then vanish from its version's metrics.
+/// Returns each version's share of labelled requests, if they differ significantly. That suggests a bias: users may
+/// leave a bad list unrated, which then vanishes from its version's metrics.
 fn uneven_coverage(sides: [&[AssignedList]; 2]) -> Option<[f64; 2]> {
     let labelled = sides.map(|lists| {
         lists.iter().filter(|list| !list.has_failed).map(|list| (list, f64::from(list.scores.is_some())))

@@ -6,9 +6,9 @@ use super::CurvePoint;
 /// Maximum number of points of a curve.
 const POINTS_MAX: usize = 100;
 
-/// One number for each row, in ascending order of the scores. From the highest bits down, it holds a number that only
-/// equal scores share, the index of the row, and whether the row is of the class. This needs half the memory of pairs,
-/// and sorts twice as fast.
+/// One packed key for each row, in ascending order of the scores. From the highest bits down, a key holds the score
+/// (or its rank), the index of the row, and one bit for whether the row is of the class (positive). Such keys need half
+/// the memory of `(score, row)` pairs, and sort twice as fast.
 #[derive(Debug)]
 pub(super) struct Ranking {
     keys: Vec<u64>,
@@ -44,17 +44,17 @@ impl Ranking {
     ) -> Self {
         let row_bits = usize::BITS - rows.leading_zeros() + 1;
         let mask = (1 << row_bits) - 1;
-        let mut lost = 0;
+        let mut dropped_bits = 0;
         let key = |row: usize| {
             let bits = ordered_bits(score(row));
-            lost |= bits & mask;
+            dropped_bits |= bits & mask;
             bits & !mask | (row as u64) << 1 | u64::from(is_in_class(row))
         };
         let mut keys: Vec<u64> = (0..rows).map(key).collect();
         keys.sort_unstable();
-        // Scores of type `float32` lose no bits. Others may differ in those that were dropped, so they get
-        // ranks.
-        if lost != 0 {
+        // The row overwrites the score's lowest bits, which are 0 in scores that came from `float32`. Other scores may
+        // differ only in those bits, so they are sorted exactly and replaced by their ranks.
+        if dropped_bits != 0 {
             let exact = |key: u64| ordered_bits(score(((key & mask) >> 1) as usize));
             let mut rank = 0_u64;
             for close in keys.chunk_by_mut(|one, other| one >> row_bits == other >> row_bits) {
@@ -83,8 +83,9 @@ impl Ranking {
         })
     }
 
-    /// Returns the AUC, and adds each row's term of its error, times `weight`. A term comes from the row's placement:
-    /// the share of the other kind of rows that it is ordered correctly with (DeLong, DeLong & Clarke-Pearson,
+    /// Returns the AUC, and adds to `terms` each row's contribution to the sampling error, times `weight`.
+    /// That contribution comes from the row's placement:
+    /// the share of the rows of the opposite label that it is ordered correctly with (DeLong, DeLong & Clarke-Pearson,
     /// Biometrics 1988, doi:10.2307/2531595).
     pub(super) fn auc(&self, terms: &mut [f64], weight: f64) -> f64 {
         let placements = || {

@@ -21,7 +21,7 @@ pub enum LabelledSample {
 pub(super) struct Linearized {
     pub value: f64,
     pub terms: Vec<f64>,
-    /// The variance that classes with too few rows for terms add to a mean over the classes.
+    /// In a mean over classes, the variance assumed for rare classes, which have too few rows to contribute to `terms`.
     pub rare_variance: f64,
 }
 
@@ -51,7 +51,7 @@ impl LabelledSample {
         self.measure_all(self.task().metrics(), units, &SharedRanking::new())
     }
 
-    /// Like [`Self::metrics`], with the definitions that [`Self::differences`] uses for both versions.
+    /// Like [`Self::metrics`], but averages over the classes that have labels, as [`Self::differences`] does.
     #[must_use]
     pub fn compared_metrics(&self, units: &Units) -> MetricValues {
         let shared = SharedRanking::new();

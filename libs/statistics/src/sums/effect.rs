@@ -11,6 +11,9 @@
 //! sums the contributions of its units in both arms and all strata. The variance is Σ_g ψ_g² (Liang & Zeger,
 //! Biometrika 1986). Each residual is enlarged by √(c / (c - 1)), since the mean was estimated from the same
 //! c clusters.
+//!
+//! In these formulas, a is the control, b the treatment, e a stratum and W_e its share of the weights. n, s and m
+//! are the count, sum and mean of observations: s_bge is the sum of arm b in cluster g and stratum e.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +33,7 @@ pub struct MeanEstimate {
 
 impl MeanEstimate {
     /// Estimate for one arm over all strata. It uses the variance between clusters, so it is valid however
-    /// often units repeat themselves.
+    /// many observations each unit has.
     pub fn from_arm(sums: &ArmSums) -> Result<Self, InferenceError> {
         let mut clusters: BTreeMap<u8, Moments> = BTreeMap::new();
         for (_, cluster, moments) in sums.cells() {

@@ -136,7 +136,7 @@ impl TestSettings {
         Self { alpha: Alpha::FIVE_PERCENT, samples_min: 100, required_evidence: RequiredEvidence::Proven };
 }
 
-/// A verdict with its numbers, which are written to the event that follows from it.
+/// A verdict with the numbers behind it, which are recorded in the rollout event that the verdict causes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TestResult {
     pub verdict: Verdict,
@@ -171,7 +171,7 @@ impl TestResult {
         samples: u64,
         settings: &TestSettings,
     ) -> Self {
-        let good = match settings.required_evidence {
+        let meets_threshold = match settings.required_evidence {
             RequiredEvidence::Proven => interval.upper() <= threshold,
             RequiredEvidence::Plausible => estimate <= threshold,
         };
@@ -179,7 +179,7 @@ impl TestResult {
             Verdict::Fail
         } else if samples < settings.samples_min {
             Verdict::Inconclusive(Reason::TooFew { have: samples, need: settings.samples_min })
-        } else if good {
+        } else if meets_threshold {
             Verdict::Pass
         } else {
             Verdict::Inconclusive(Reason::StillOpen)

@@ -9,7 +9,7 @@ use crate::number_format::{DecimalMark, any_number};
 const YEARS: RangeInclusive<f64> = 1800.0..=2200.0;
 /// A line such as `0,1,2` is treated as names if a row would have these values less often than this.
 const COINCIDENCE_MAX: f64 = 0.01;
-/// The number of rows from which it is clear that a line is one of them.
+/// With fewer rows to compare it with, a line that mixes words and numbers may be left unclear.
 const ROWS_MIN: usize = 3;
 /// Units in lower case, besides those that are recognised by their symbols or brackets.
 const UNITS: &str = "mg g kg t lb lbs oz nm um mm cm m km in ft mi m2 m3 ha ml l ns ms s sec min h hr d days months \
@@ -119,7 +119,7 @@ fn is_integer(text: &str) -> bool {
     text.parse::<i64>().is_ok()
 }
 
-/// Whether the number has a fraction with each decimal mark that fits it.
+/// Whether the number has a fraction however it is read. `1,5` has one, but `1,500` may be an integer.
 fn has_fraction(text: &str) -> bool {
     [DecimalMark::Point, DecimalMark::Comma]
         .iter()
@@ -208,12 +208,12 @@ fn numbers_as_names(
         |are_names| Some(if are_names { LineKind::NumericLabels } else { LineKind::Unclear });
 
     // pandas numbers its rows from 0, and also columns that have no names.
-    let is_counted =
+    let counts_from_zero =
         |numbers: &[f64]| numbers.iter().enumerate().all(|(index, number)| *number == index as f64);
-    if has_index && cells[0].numbers.len() >= 2 && is_counted(&cells[0].numbers) {
+    if has_index && cells[0].numbers.len() >= 2 && counts_from_zero(&cells[0].numbers) {
         return names_or_unclear(true);
     }
-    if are_integers && is_counted(numbers) {
+    if are_integers && counts_from_zero(numbers) {
         let above_texts = all(&|cell| !cell.is_above_numbers() && !cell.below.is_empty());
         if count > 1 || has_index || above_texts || above_fractions {
             return names_or_unclear(has_index || above_texts || (count > 1 && is_rare()));
@@ -235,6 +235,7 @@ fn numbers_as_names(
             || has_index
             || (has_words && is_rare())
             || (above_fractions && count * rows.len() >= 10));
+    // A scale rises in steps of any size. Its numbers are far larger than those below, or the rows do not rise.
     let is_scale = is_rising(numbers)
         && ((count >= 4 && all(&|cell| cell.is_outlier()) && (has_words || rows.len() >= 2))
             || (count >= 8 && !most_rows(&is_rising)));

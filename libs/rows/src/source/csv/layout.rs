@@ -49,7 +49,7 @@ impl CsvLayout {
         let candidates: &[u8] = stated.as_ref().map_or(&DELIMITERS, std::slice::from_ref);
         let layouts =
             candidates.iter().filter_map(|delimiter| layout(lines, *delimiter, style, stated.is_some()));
-        // The last of equal elements is the maximum, and the first delimiter must win.
+        // In a tie `max_by_key` returns the last element, so the order is reversed to prefer the first delimiter.
         layouts.rev().max_by_key(|layout| layout.fit)
     }
 
@@ -99,7 +99,7 @@ pub(super) fn is_detail(record: &[String]) -> bool {
     has_value && label.len() <= LABEL_BYTES_MAX && !label.bytes().any(|byte| DELIMITERS.contains(&byte))
 }
 
-/// Removes a delimiter from the end of a name. A file with a single column has no other that would show it.
+/// Removes a delimiter from the end of a name. In a file with one column, the delimiter may go undetected.
 pub(super) fn trim_delimiter(name: &mut String) {
     if name.bytes().next_back().is_some_and(|last| DELIMITERS.contains(&last)) {
         name.pop();
@@ -162,7 +162,7 @@ fn layout(lines: &str, delimiter: u8, style: Style, is_stated: bool) -> Option<C
     let is_regular = others * 9 <= fitting.len() + headers;
     let has_numbers = || fitting.len() + headers > others && has_number_column(&fitting, width);
     let fit = if width > 1 && !are_sentences && (is_regular || has_numbers()) {
-        // Notes may be below a table.
+        // Lines of another width after the last row may be footnotes, so they do not count as interruptions.
         let interruptions = others - rows.iter().rev().take_while(|record| !fits(record)).count();
         let lines = headers + fitting.iter().filter(|row| is_cleanly_split(row, delimiter)).count();
         let cells = above.iter().filter(|line| line.len() > 1).chain(fitting.iter().copied()).flatten();
@@ -210,7 +210,7 @@ fn is_cleanly_split(line: &[String], delimiter: u8) -> bool {
     !is_phrase(line) && !line.iter().any(|cell| cell.contains('"') && cell.as_bytes().windows(2).any(is_edge))
 }
 
-/// A comma may also belong to a number or a sentence.
+/// Whether the cell contains a delimiter other than `delimiter`. Commas in numbers and sentences do not count.
 fn has_other_delimiter(cell: &str, delimiter: u8) -> bool {
     let has_comma = || cell.matches(',').count() > cell.matches(", ").count() && any_number(cell).is_none();
     cell.bytes().any(|byte| byte != delimiter && DELIMITERS[1..].contains(&byte))

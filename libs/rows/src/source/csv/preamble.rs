@@ -68,7 +68,7 @@ impl<'a> Candidate<'a> {
         Self { index, line, names, columns, is_short, is_ragged, has_holes, is_phrase }
     }
 
-    /// A spreadsheet pads a title to the width of the table.
+    /// Whether at least half of the names are empty, as when a spreadsheet pads a title to the width of the table.
     fn is_sparse(&self) -> bool {
         self.has_holes
             && self.names.iter().filter(|name| !name.trim().is_empty()).count() * 2 <= self.names.len()
@@ -93,7 +93,8 @@ impl<'a> Candidate<'a> {
     }
 }
 
-/// `records` are those of `text`. `width` is the usual number of values in a row. `has_names` is set if the user states it.
+/// Finds the header and the first row among `records`, which were parsed from `text`. `width` is the usual number of
+/// values in a row. `has_names` is set if the user has stated whether the file has a header.
 pub(super) fn find(
     text: &str,
     records: &[Record],
@@ -105,7 +106,7 @@ pub(super) fn find(
     for index in (0..records.len().min(LINES_MAX)).filter(|index| has_values(&records[*index])) {
         let candidate = Candidate::new(text, records, index, width);
         if is_detail(candidate.line) && header.as_ref().is_none_or(|header| header.is_phrase) {
-            // A phrase above such a detail is a title.
+            // The line is metadata such as `Exported:;2026`, so a phrase above it was a title and not the header.
             header = None;
             continue;
         }
@@ -213,7 +214,8 @@ fn rows_below(records: &[Record], index: usize, width: usize) -> impl Iterator<I
     records[index + 1..].iter().filter(move |row| has_width(row, width) && has_values(row))
 }
 
-/// Row names are distinct and have no fractions. If the last column is nearly empty, it may be the unnamed one.
+/// Whether the rows after the index `above` begin with row names, which are distinct words or unsigned integers.
+/// Returns `false` if the last column is nearly empty, because that may be the column whose name the header lacks.
 fn has_row_names(records: &[Record], above: usize, columns: usize, width: usize) -> bool {
     let rows: Vec<&Record> = rows_below(records, above, width).collect();
     let mut seen = HashSet::new();

@@ -9,7 +9,7 @@ use memchr::memchr2;
 use crate::source::text::columns::TextColumn;
 use crate::source::text::opened::ByteSource;
 
-/// Objects that use identifiers as keys have an unbounded number of keys.
+/// Limits the key paths that are tracked, because objects that use identifiers as keys have any number of them.
 const PATHS_MAX: usize = 10_000;
 /// Limits for the lines that show new keys, and for the further lines that show the types of their values.
 const EXAMPLE_BYTES_MAX: usize = 16 << 20;
@@ -79,7 +79,7 @@ impl KeyPaths {
             let Some((first, rest)) = keys.split_first() else { return };
             let is_kept = match columns.iter().find(|column| column.name == *first) {
                 Some(column) => column.nested.as_ref().is_none_or(|nested| has_field(nested, rest)),
-                // The keys within a lost object need no mention of their own.
+                // If an object has no column, its own key is reported, but not the keys within it.
                 None => !rest.is_empty(),
             };
             if !is_kept {

@@ -8,7 +8,7 @@ use crate::source::text::opened::{ByteSource, peek};
 const HEAD_BYTES: u64 = 64 << 10;
 const CHUNK_BYTES: u64 = 64 << 10;
 
-/// Returns other sources unchanged.
+/// Rewrites a list of objects, or objects that span lines, to one object per line. Other content is unchanged.
 pub(in crate::source) fn on_lines(source: ByteSource) -> io::Result<ByteSource> {
     let (head, source) = peek(source, HEAD_BYTES)?;
     Ok(if is_list_of_objects(&head) || is_object_over_lines(&head) {
@@ -28,8 +28,8 @@ fn is_list_of_objects(head: &[u8]) -> bool {
     first.is_some_and(|first| first.starts_with(b"{"))
 }
 
-/// An object that is merely unterminated is corrupt: the next line begins with an object of its own, not with
-/// a field.
+/// Whether the first object continues on the second line. That line must begin with a key: if it begins with
+/// another object, the first line is merely truncated.
 fn is_object_over_lines(head: &[u8]) -> bool {
     let mut lines = head.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii).filter(|line| !line.is_empty());
     let (Some(first), Some(second)) = (lines.next(), lines.next()) else { return false };
@@ -68,7 +68,7 @@ impl State {
     }
 }
 
-/// Part of a list that has been read. Files that are not a list begin as `Closed`.
+/// How far the outermost list has been read. Files that are not a list begin as `Closed`.
 #[derive(PartialEq)]
 enum List {
     /// The opening bracket is still to be removed.

@@ -26,7 +26,7 @@ use crate::typing::{ColumnType, shortened};
 
 const LINE_BYTES_MAX: u64 = 64 << 20;
 /// Bytes after which a batch is full.
-const LINES_BYTES_MAX: usize = 8 << 20;
+const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// The columns of the objects on these lines.
 pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String> {
@@ -127,7 +127,7 @@ pub(in crate::source) struct NdjsonReader<'a> {
     lines: BufReader<ByteSource>,
     wanted: &'a [&'a TextColumn],
     observer: Option<LineObserver<'a>>,
-    /// Empty, or for each column its name and its cell for a line that leaves it out.
+    /// For each wanted column, its name and the text to use if a line lacks that key. Empty if none are configured.
     absent_cells: Vec<Option<(&'a str, &'a str)>>,
     schema: SchemaRef,
     line: u64,
@@ -228,7 +228,7 @@ impl RowReader for NdjsonReader<'_> {
             let mut ends = vec![0];
             let mut numbers = Vec::new();
             let mut is_over = false;
-            while numbers.len() < rows_max && lines.len() < LINES_BYTES_MAX && !is_over {
+            while numbers.len() < rows_max && lines.len() < BATCH_BYTES_MAX && !is_over {
                 let begin = lines.len();
                 is_over = !self.read_line(&mut lines)?;
                 if lines[begin..].trim_ascii().is_empty() {
@@ -268,7 +268,7 @@ impl RowReader for NdjsonReader<'_> {
                     Err(error) => {
                         let text = shortened(String::from_utf8_lossy(line).trim());
                         let values = serde_json::from_slice(line).unwrap_or_default();
-                        let reason = format!("{text} cannot be read: {}", words(&error));
+                        let reason = format!("{text} cannot be read: {}", describe(&error));
                         reject(number.cast_unsigned(), reason, values)?;
                     }
                 }
@@ -292,9 +292,9 @@ pub(crate) fn as_json(line: &[u8]) -> Vec<u8> {
 fn replaced(line: &[u8], words: &[(&[u8], &[u8])]) -> Vec<u8> {
     let mut written = Vec::with_capacity(line.len() + 8);
     let mut offset = 0;
-    let mut is_text = false;
+    let mut is_in_string = false;
     while let Some(byte) = line.get(offset) {
-        let number = words.iter().find(|(word, _)| !is_text && line[offset..].starts_with(word));
+        let number = words.iter().find(|(word, _)| !is_in_string && line[offset..].starts_with(word));
         if let Some((word, number)) = number {
             written.extend_from_slice(number);
             offset += word.len();
@@ -303,8 +303,8 @@ fn replaced(line: &[u8], words: &[(&[u8], &[u8])]) -> Vec<u8> {
         written.push(*byte);
         offset += 1;
         match byte {
-            b'"' => is_text = !is_text,
-            b'\\' if is_text => {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' if is_in_string => {
                 written.extend(line.get(offset));
                 offset += 1;
             }
@@ -314,7 +314,7 @@ fn replaced(line: &[u8], words: &[(&[u8], &[u8])]) -> Vec<u8> {
     written
 }
 
-fn words(error: &ArrowError) -> String {
+fn describe(error: &ArrowError) -> String {
     match error {
         ArrowError::JsonError(reason) => reason.clone(),
         other => other.to_string(),

@@ -57,7 +57,8 @@ pub(super) fn write(batches: impl RecordBatchReader, to: &Path) -> Result<(), St
     let mut writer = ArrowWriter::try_new(file, Arc::clone(&schema), Some(properties)).map_err(describe)?;
     for batch in batches {
         let batch = batch.map_err(unreadable)?;
-        // Some programs write a whole table as one batch. Without its dictionaries it can be much larger.
+        // Some programs write a whole table as one batch. It is converted in slices, because expanding its
+        // dictionaries can make it much larger.
         for start in (0..batch.num_rows()).step_by(BATCH_ROWS) {
             let rows = batch.slice(start, BATCH_ROWS.min(batch.num_rows() - start));
             writer.write(&converted(&rows, &schema).map_err(unreadable)?).map_err(describe)?;
@@ -67,7 +68,7 @@ pub(super) fn write(batches: impl RecordBatchReader, to: &Path) -> Result<(), St
     Ok(())
 }
 
-/// The schema in types that Parquet has. On failure, names the column that has none.
+/// Converts the schema to types that Parquet supports. The error names the column that cannot be converted.
 pub(crate) fn parquet_schema(schema: &SchemaRef) -> Result<SchemaRef, String> {
     if schema.fields().is_empty() {
         return Err("it has no columns".to_owned());
@@ -85,7 +86,7 @@ pub(crate) fn parquet_schema(schema: &SchemaRef) -> Result<SchemaRef, String> {
 /// On failure, returns the type that Parquet does not support.
 fn parquet_field(field: &FieldRef) -> Result<FieldRef, &DataType> {
     let kind = parquet_type(field.data_type())?;
-    // Names of Avro types would be there twice if a type is that of several columns.
+    // Avro's metadata is dropped, because columns that share a named type would each define that name.
     let mut metadata = field.metadata().clone();
     metadata.retain(|key, _| !key.starts_with("avro."));
     Ok(Arc::new(field.as_ref().clone().with_data_type(kind).with_metadata(metadata)))

@@ -1,5 +1,5 @@
 //! Merges the schemas of files that differ: all their columns, each with a type that holds the values of
-//! every file. Pure.
+//! every file.
 
 use std::sync::Arc;
 
@@ -16,8 +16,8 @@ struct Column<'a> {
     field: Field,
     /// Name of the file that determined the type.
     typed_by: &'a str,
-    /// Number of files that have the column, counted from the first file up to the first gap.
-    files_in_a_row: usize,
+    /// Index of the first file that lacks the column, or the number of files so far if all have it.
+    first_file_without: usize,
 }
 
 /// `files` holds the name and the schema of each file. The columns keep the order in which they first appear.
@@ -28,10 +28,10 @@ pub(in crate::source) fn merged(files: &[(&str, Schema)]) -> Result<Schema, Rows
             let column = columns.entry(field.name()).or_insert_with(|| Column {
                 field: field.as_ref().clone(),
                 typed_by: file,
-                files_in_a_row: 0,
+                first_file_without: 0,
             });
-            if column.files_in_a_row == index {
-                column.files_in_a_row += 1;
+            if column.first_file_without == index {
+                column.first_file_without += 1;
             }
             let joined =
                 joined_field(&column.field, field).ok_or_else(|| no_common_type(column, field, file))?;
@@ -44,7 +44,7 @@ pub(in crate::source) fn merged(files: &[(&str, Schema)]) -> Result<Schema, Rows
     let mut fields = Vec::with_capacity(columns.len());
     for column in columns.into_values() {
         let mut field = column.field;
-        if let Some((file, _)) = files.get(column.files_in_a_row) {
+        if let Some((file, _)) = files.get(column.first_file_without) {
             let traits = ColumnTraits { absent_in: Some((*file).to_owned()), ..ColumnTraits::default() };
             field = traits.attach_to(&field).with_nullable(true);
         }
@@ -117,9 +117,9 @@ fn joined_type(one: &DataType, other: &DataType) -> Option<DataType> {
             }
         }
         _ if one.is_numeric() && other.is_numeric() => joined_number(one, other)?,
-        (Timestamp(unit, zone), Timestamp(others, zone_of_others)) => {
+        (Timestamp(unit, zone), Timestamp(others, other_zone)) => {
             // Timestamps with and without a time zone both count from 1970 in UTC.
-            let zone = if zone == zone_of_others { zone.clone() } else { Some("UTC".into()) };
+            let zone = if zone == other_zone { zone.clone() } else { Some("UTC".into()) };
             Timestamp(joined_unit(*unit, *others), zone)
         }
         (Date32 | Date64, Date32 | Date64) => Date32,
@@ -144,8 +144,8 @@ fn is_bytes(kind: &DataType) -> bool {
     kind.is_binary() || kind.is_string()
 }
 
-/// The finer unit, but microseconds if only one of them is nanoseconds: those end in 2262, and 9999-12-31
-/// often means "no end".
+/// The finer unit, but microseconds if only one of them is nanoseconds. Timestamps in nanoseconds overflow after
+/// the year 2262, and tables often use 9999-12-31 to mean "no end".
 fn joined_unit(one: TimeUnit, other: TimeUnit) -> TimeUnit {
     if one == other { one } else { one.max(other).min(TimeUnit::Microsecond) }
 }
@@ -160,8 +160,8 @@ fn joined_number(one: &DataType, other: &DataType) -> Option<DataType> {
         return binary_numeric_coercion(one, other);
     }
     let (integer, fraction) = digits(one)?;
-    let (other_integer, fraction_of_other) = digits(other)?;
-    let fraction = fraction.max(fraction_of_other);
+    let (other_integer, other_fraction) = digits(other)?;
+    let fraction = fraction.max(other_fraction);
     let precision = u8::try_from(integer.max(other_integer) + fraction).ok()?;
     let scale = i8::try_from(fraction).ok()?;
     if precision <= DECIMAL128_MAX_PRECISION {

@@ -39,13 +39,13 @@ use crate::storage::ObjectBucket;
 const BATCH_BYTES: RangeInclusive<u64> = 1 << 20..=16 << 20;
 /// Size that each column adds to a batch. With less, opening the column would take longer than reading it.
 const COLUMN_BYTES: u64 = 32 << 10;
-/// A batch has at least this many rows, if they fit into the largest size.
+/// A batch has at least this many rows, unless they would exceed the upper end of [`BATCH_BYTES`].
 const BATCH_ROWS_MIN: usize = 64;
 /// Number of files whose metadata is read at the same time.
 const CONCURRENT_METADATA_READS: usize = 16;
 
-/// Spark's old timestamps (INT96) are read as microseconds. Nanoseconds end in 2262, and the year 9999 often
-/// means "no end".
+/// Spark's old timestamps (INT96) are read as microseconds. Nanoseconds would overflow after the year 2262, and
+/// tables often use the year 9999 to mean "no end".
 const INT96_TIME_UNIT: &str = "us";
 
 /// Facts from the metadata at the end of each file.
@@ -110,7 +110,8 @@ pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSumma
     Ok(TableSummary { schema: Arc::new(schema), declared, rows, row_bytes })
 }
 
-/// The schema with INT96 as instants, as Spark defines it. `None` if the file has none, or its Arrow schema gives the zones.
+/// Returns the schema with its INT96 columns as timestamps in UTC, which is how Spark defines them. Returns `None`
+/// if the file has no such column, or if it embeds an Arrow schema, which already states the time zones.
 pub(crate) fn with_instants(footer: &FileMetaData, schema: &Schema) -> Option<Schema> {
     if footer.key_value_metadata().into_iter().flatten().any(|it| it.key == ARROW_SCHEMA_META_KEY) {
         return None;

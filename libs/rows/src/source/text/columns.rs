@@ -15,12 +15,12 @@ use crate::typing::ColumnType;
 const MARK: &str = "decimal_mark";
 const COMMA: &str = "comma";
 const POINT: &str = "point";
-/// Metadata key that plans of earlier versions do not have. Their parts are read without the text columns, so
-/// that a resumed part numbers its rows as before.
+/// Metadata key that is set if the table also offers each value as its original text. Plans made by earlier
+/// releases lack the key and are read without those texts, so that a resumed part numbers its rows as before.
 const HAS_TEXTS: &str = "has_texts";
-/// Metadata key for JSON files of which every key has a column.
+/// Metadata key that is set if every key in the JSON files has a column.
 const HAS_ALL_KEYS: &str = "has_all_keys";
-/// Metadata key for files of which one is a workbook.
+/// Metadata key that is set if at least one of the files is a workbook.
 const HAS_WORKBOOK: &str = "has_workbook";
 
 #[derive(Debug, Clone, PartialEq)]
@@ -37,7 +37,7 @@ pub(in crate::source) struct TextColumn {
 /// The columns of one or more files, and their decimal mark.
 pub(in crate::source) struct TextColumns {
     pub columns: Vec<TextColumn>,
-    /// The decimal marks that the values prove.
+    /// The decimal marks seen in unambiguous values, such as `1,5` but not `1,500`.
     pub marks: BTreeSet<DecimalMark>,
     /// The files were searched for keys to their ends, so the reader need not look for further ones.
     pub has_all_keys: bool,
@@ -107,6 +107,7 @@ impl TextColumns {
                     }
                 }
             }
+            // The columns that remain in `indexes` are missing from this file.
             for index in indexes.into_values() {
                 columns[index].traits.absent_in.get_or_insert_with(|| file.clone());
             }

@@ -8,6 +8,7 @@ use encoding_rs::{
 
 /// With fewer bytes beyond ASCII, the detector often mistakes one script for another.
 const SCRIPT_BYTES: usize = 40;
+/// The fewest letters beyond ASCII that identify a text as Central European (Windows-1250).
 const CENTRAL_LETTERS: usize = 8;
 /// Letters beyond ASCII in Polish; Czech and Slovak; Hungarian; Croatian and Slovenian; Romanian.
 const CENTRAL_ALPHABETS: [&str; 5] = ["ąćęłńóśźż", "áäčďéěíľňóôřšťúůýž", "áéíóöőúüű", "ćčđšž", "ăâîşţ"];
@@ -30,9 +31,11 @@ const OTHER_NAMES: [(&str, &str); 8] = [
 /// Macintosh and DOS text for either encoding, so the letters of the decoded text decide as well.
 pub(in crate::source) fn guessed(sample: &[u8]) -> Option<&'static Encoding> {
     let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
-    detector.feed(sample, false);
-    let guess = detector.guess(None, Utf8Detection::Deny);
-    let with_own_script = [
+    let is_end_of_text = false;
+    detector.feed(sample, is_end_of_text);
+    let top_level_domain = None;
+    let guess = detector.guess(top_level_domain, Utf8Detection::Deny);
+    let non_latin_encodings = [
         SHIFT_JIS,
         EUC_JP,
         GBK,
@@ -46,7 +49,7 @@ pub(in crate::source) fn guessed(sample: &[u8]) -> Option<&'static Encoding> {
         WINDOWS_1256,
         WINDOWS_874,
     ];
-    if with_own_script.contains(&guess) {
+    if non_latin_encodings.contains(&guess) {
         let bytes = sample.iter().filter(|byte| !byte.is_ascii()).count();
         return (bytes >= SCRIPT_BYTES).then_some(guess);
     }

@@ -134,6 +134,7 @@ fn sheet(source: ByteSource, name: Option<&str>) -> io::Result<(ByteSource, Opti
     Ok((csv, Some(note)))
 }
 
+/// Converts the source to UTF-8. Also returns a note for the user if the encoding had to be guessed.
 fn decoded(
     source: ByteSource,
     specified: Option<&'static Encoding>,
@@ -141,7 +142,7 @@ fn decoded(
     let (head, mut source) = peek(source, SAMPLE_BYTES)?;
     let encoding = match head[..] {
         _ if specified.is_some() => specified,
-        // UTF-16 without a byte order mark: rows begin with ASCII, so every second byte is 0.
+        // UTF-16 begins with a byte order mark, or else with an ASCII character, one of whose two bytes is 0.
         [0xff, 0xfe, ..] | [_, 0, ..] => Some(UTF_16LE),
         [0xfe, 0xff, ..] | [0, _, ..] => Some(UTF_16BE),
         _ => None,

@@ -1,6 +1,6 @@
 //! A property test: a random table is saved in a random style, and must be read back with the same rows.
 //!
-//! A refusal is accepted only if [`Case::ambiguities`] finds its cause in the file. Styles are left out only
+//! The reader may refuse a file only if [`Case::ambiguities`] finds it ambiguous. Styles are left out only
 //! where [`Case::imitates_another_table`] gives a reason. `STARLING_CSV_SEEDS=100000` runs more cases.
 
 use std::io::Cursor;
@@ -105,9 +105,9 @@ enum Encoding {
 struct Style {
     delimiter: char,
     quoting: Quoting,
-    /// `None` lets each column have its own.
+    /// The decimal mark. With `None`, each column picks its own.
     decimal: Option<char>,
-    /// A point represents whichever of point and comma is not the decimal mark.
+    /// The thousands separator. A point stands for whichever of point and comma is not the decimal mark.
     thousands: Option<char>,
     header: Header,
     row_names: RowNames,
@@ -169,7 +169,7 @@ impl Style {
         }
     }
 
-    /// Each cell is given with whether it is a text.
+    /// Joins the cells to a line. The flag beside each cell is true for a text and false for a number.
     fn line(&self, cells: &[(String, bool)], ends_with_delimiter: bool) -> String {
         let quoted = |(cell, is_text): &(String, bool)| {
             let is_needed = cell.contains([self.delimiter, '"', '\n']);
@@ -350,7 +350,7 @@ impl Case {
         let is_r = matches!(style.row_names, RowNames::RNumbers | RowNames::RWords);
         // `a,b,` above `1,5,6` is a header whose last name is empty.
         let fills_header = is_r && style.header_ends_with_delimiter && !style.rows_end_with_delimiter;
-        // `1,5` alone on its line is one number below a single cell, and two numbers below none.
+        // The line `1,5` is read as one number if a line with a single cell is above it, and otherwise as two.
         let is_bare = style.quoting != Quoting::All && !style.rows_end_with_delimiter;
         let has_one_cell_above = match style.header {
             Header::Absent => style.title == Title::Line,
@@ -395,7 +395,7 @@ impl Case {
             .collect()
     }
 
-    /// The options that a refusal may request, because the file does not show their value.
+    /// The options that the reader may ask the user for, because their values cannot be inferred from the file.
     fn ambiguities(&self) -> Vec<&'static str> {
         let Self { style, columns, .. } = self;
         let is_plain_csv = style.delimiter == ',' && self.width() > 1;

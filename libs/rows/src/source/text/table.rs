@@ -71,7 +71,7 @@ pub(in crate::source) struct TextOptions {
 /// Rows before type conversion: plain values as text, lists and objects with their types.
 pub(in crate::source) struct RawRows {
     pub columns: Vec<ArrayRef>,
-    /// Empty, or for each column the form in which it feeds a model, if that differs.
+    /// For each column, the values that the model gets, if they differ from `columns`. May be empty if none differ.
     pub fed: Vec<Option<ArrayRef>>,
     /// Line number of each row.
     pub numbers: Vec<i64>,
@@ -248,6 +248,8 @@ fn is_table(column: &TextColumn) -> bool {
     matches!(&column.nested, Some(DataType::List(item)) if matches!(item.data_type(), DataType::Struct(_)))
 }
 
+/// Infers the columns from the sample of `text` and from lines beyond it: `further` has lines from all over a CSV
+/// file, and `late` has the JSON lines whose keys the sample lacks.
 fn inspect_text(
     text: &OpenedText,
     further: &[String],
@@ -264,10 +266,10 @@ fn inspect_text(
             let late = late.map(|late| late.lines).unwrap_or_default();
             let columns = json::reader::columns(&[text.sampled_lines(), &late].concat());
             let columns = columns.map_err(|reason| RowsError::rejected(name, reason))?;
-            let is_alone = text.complete && text.sample.trim_ascii().iter().all(|byte| *byte != b'\n');
+            let is_single_line = text.complete && text.sample.trim_ascii().iter().all(|byte| *byte != b'\n');
             let table = columns.iter().find(|column| is_table(column));
             if let Some(TextColumn { name: inner, .. }) = table
-                && is_alone
+                && is_single_line
             {
                 notes.push(format!(
                     "{name} is one JSON object, and so one row; if its table is the list '{inner}', write that alone: jq '.{inner}'"
@@ -427,7 +429,7 @@ struct OneFile<'a> {
     file: Option<&'a InputFile>,
     /// The number format of each column that is read from a CSV file, by the same index as in `wanted`.
     formats: &'a BTreeMap<usize, NumberFormat>,
-    /// Index of each column that is read among the columns of the files, and whether it feeds the model.
+    /// The columns to read. The key is an index into `Inner::columns`, and the value is whether it feeds the model.
     wanted: &'a BTreeMap<usize, bool>,
     rows_max: usize,
 }
@@ -469,7 +471,7 @@ impl Scan {
         wanted
     }
 
-    /// Returns `false` if the reader wants no more rows.
+    /// Reads one file, or standard input if `file` is `None`. Returns `false` if `emit` wants no more rows.
     fn read_one(
         &self,
         index: usize,
@@ -530,7 +532,7 @@ impl Scan {
             std::iter::from_fn(|| self.next_batch(&mut reader, current).transpose()).collect()
         };
         let mut blocks = CsvBlocks::new(text.read(), &dialect);
-        // The first rows come soon, because the reader may want no others.
+        // Starts with a single block, because the consumer may want only the first rows.
         let mut at_once = 1;
         loop {
             let mut next_blocks = Vec::with_capacity(at_once);

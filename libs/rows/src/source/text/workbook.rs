@@ -16,9 +16,9 @@ use jiff::SignedDuration;
 use crate::number_format::any_number;
 use crate::source::text::opened::ByteSource;
 
-/// First bytes of every ZIP archive, including new workbooks.
+/// First bytes of every ZIP archive, including `.xlsx`, `.xlsb` and `.ods` workbooks.
 const ZIP_MAGIC: &[u8] = b"PK\x03\x04";
-/// First bytes of old workbooks, and of new ones with a password.
+/// First bytes of the old `.xls` format, and of `.xlsx` workbooks with a password.
 const OLD_MAGIC: &[u8] = b"\xd0\xcf\x11\xe0";
 /// Largest workbook that is read, since it has to fit into memory.
 const WORKBOOK_BYTES_MAX: u64 = 512 << 20;
@@ -29,7 +29,7 @@ const SHEET_CELLS_MAX: u64 = 1 << 30;
 const COVER_ROWS_MAX: usize = 30;
 const DAY_MILLISECONDS: f64 = 86_400_000.0;
 /// Number of the day after 9999-12-31 in Excel's count of days.
-const LAST_DAY: f64 = 2_958_466.0;
+const DAY_AFTER_LAST: f64 = 2_958_466.0;
 
 type InMemory = Cursor<Bytes>;
 type Book = Sheets<InMemory>;
@@ -112,7 +112,7 @@ fn is_cover(book: &mut Book, sheet: &str) -> bool {
 fn opened(bytes: &Bytes) -> io::Result<Book> {
     let reader = || Cursor::new(bytes.clone());
     let locked = || invalid("the workbook is protected by a password; save it without one");
-    // This error also shows whether a new workbook is encrypted.
+    // The `.xlsx` reader is tried first, because an encrypted `.xlsx` file begins like an `.xls` file.
     let error = match Xlsx::<InMemory>::new(reader()) {
         Ok(book) => return Ok(Sheets::Xlsx(book)),
         Err(XlsxError::Password) => return Err(locked()),
@@ -250,20 +250,20 @@ impl Table<'_> {
     }
 }
 
-/// Calls `see` with the row, column and text of each cell that is not empty, until it returns false.
+/// Calls `on_cell` with the row, column and text of each cell that is not empty, until it returns false.
 fn visit(
     book: &mut Book,
     sheet: &str,
-    mut see: impl FnMut(u32, u32, &str) -> io::Result<bool>,
+    mut on_cell: impl FnMut(u32, u32, &str) -> io::Result<bool>,
 ) -> io::Result<()> {
     match book {
         Sheets::Xlsx(book) => {
             let mut cells = book.worksheet_cells_reader(sheet).map_err(unreadable)?;
-            visit_each(|| cells.next_cell(), see)
+            visit_each(|| cells.next_cell(), on_cell)
         }
         Sheets::Xlsb(book) => {
             let mut cells = book.worksheet_cells_reader(sheet).map_err(unreadable)?;
-            visit_each(|| cells.next_cell(), see)
+            visit_each(|| cells.next_cell(), on_cell)
         }
         // The library reads these formats into memory as a whole.
         book => {
@@ -273,7 +273,7 @@ fn visit(
                 let text = text(cell);
                 let row = first_row + row as u32;
                 let column = first_column + column as u32;
-                if !text.is_empty() && !see(row, column, &text)? {
+                if !text.is_empty() && !on_cell(row, column, &text)? {
                     break;
                 }
             }
@@ -284,12 +284,12 @@ fn visit(
 
 fn visit_each<'book, E: fmt::Display>(
     mut next: impl FnMut() -> Result<Option<Cell<DataRef<'book>>>, E>,
-    mut see: impl FnMut(u32, u32, &str) -> io::Result<bool>,
+    mut on_cell: impl FnMut(u32, u32, &str) -> io::Result<bool>,
 ) -> io::Result<()> {
     while let Some(cell) = next().map_err(unreadable)? {
         let (row, column) = cell.get_position();
         let text = text(cell.get_value());
-        if !text.is_empty() && !see(row, column, &text)? {
+        if !text.is_empty() && !on_cell(row, column, &text)? {
             break;
         }
     }
@@ -321,7 +321,7 @@ fn number(value: f64) -> String {
 /// Formats a date, a date with a time, a time of day or a duration.
 fn moment(value: ExcelDateTime) -> String {
     let days = value.as_f64();
-    if !(0.0..LAST_DAY).contains(&days) {
+    if !(0.0..DAY_AFTER_LAST).contains(&days) {
         return number(days);
     }
     if value.is_duration() || days < 1.0 {

@@ -29,7 +29,7 @@ const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 const MESSAGE_CHARACTERS_MAX: usize = 400;
 const REFERENCES_MAX: usize = 200;
 const MEDIA_TYPE: &str = "application/vnd.schemaregistry.v1+json";
-/// Codes in responses with status 404: no such subject, version or schema. Without one, the address is wrong.
+/// Codes in responses with status 404: no such subject, version or schema. Any other 404 means a wrong address.
 const MISSING: [u32; 3] = [40401, 40402, 40403];
 /// Code of a registry that is read-only for the moment. It does not mean that the schema is rejected.
 const READ_ONLY: u32 = 42205;
@@ -104,7 +104,7 @@ pub(super) trait Registry {
     /// Returns the id of a schema that is registered under the subject.
     fn look_up(&self, subject: &str, schema: &NewSchema) -> Result<u32, RegistryError>;
 
-    /// Fails with [`RegistryError::Rejected`] if the schema may not follow those of the subject.
+    /// Fails with [`RegistryError::Rejected`] if the schema is incompatible with the subject's earlier versions.
     fn test_compatibility(&self, subject: &str, schema: &NewSchema) -> Result<(), RegistryError>;
 
     /// Whether JSON values are validated against their schemas.
@@ -114,8 +114,8 @@ pub(super) trait Registry {
 pub(super) struct RegistryClient {
     http: Client,
     settings: RegistrySettings,
-    /// The subject of the input topic, if it is known. Ids are unique only within a context of the registry, and
-    /// the subject selects the context.
+    /// The subject of the input topic, if it is known. Ids are unique only within a context, which is a
+    /// namespace of the registry, and the subject selects the context.
     input_subject: Option<String>,
     token: RefCell<Option<OAuthToken>>,
 }
@@ -258,6 +258,7 @@ impl RegistryClient {
             builder = builder.identity(reqwest::Identity::from_pem(&text).map_err(|error| invalid(&error))?);
         }
         let http = builder.build().map_err(|error| RowsError::Refused(innermost(&error)))?;
+        // A name that begins with `^` is a pattern for several topics, so it has no single subject.
         let is_known = settings.subject_names == SubjectNames::Topic && !from.starts_with('^');
         let input_subject = is_known.then(|| format!("{from}-value"));
         Ok(Self { http, settings, input_subject, token: RefCell::default() })

@@ -9,7 +9,7 @@ use super::codec::{Codec, DecodedRow, codec_for};
 use super::frame::{self, SchemaId};
 use super::selection::{FieldSelection, RowParts};
 
-/// A registry may learn a new schema later than the topic. The messages wait this long for it.
+/// A message may arrive before the registry serves its schema. It is retried for this long before it counts as invalid.
 const LAG_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of ids remembered as missing. Beyond this number all are forgotten, and their messages wait
 /// again.
@@ -84,7 +84,7 @@ impl InputSchemas {
         Ok(&mut **self.codecs.entry(id.clone()).or_insert(codec))
     }
 
-    /// Returns one result for each value. After an error, the messages wait.
+    /// Returns one result for each value. An error means that the whole batch must be retried later.
     pub(super) fn decode(
         &mut self,
         registry: &dyn Registry,
@@ -99,14 +99,14 @@ impl InputSchemas {
             }
         }
         let mut decoded: Vec<Decoded> = values.iter().map(|_| Decoded::Plain).collect();
-        let mut late = None;
+        let mut reason_to_wait = None;
         for (id, (indexes, bodies)) in by_schema {
             let rows = match self.load(registry, &id).map(|codec| codec.decode(&bodies)) {
                 Ok(rows) => rows,
                 Err(RegistryError::Missing(reason)) => {
                     // The loop continues, so that the waits for all missing schemas overlap.
                     if self.missing_since(&id).elapsed() < LAG_MAX {
-                        late = Some(format!("the schema registry has no schema {id} yet: {reason}"));
+                        reason_to_wait = Some(format!("the schema registry has no schema {id} yet: {reason}"));
                     }
                     bodies.iter().map(|_| Err(format!("the schema registry has no schema {id}"))).collect()
                 }
@@ -122,7 +122,7 @@ impl InputSchemas {
                 };
             }
         }
-        late.map_or(Ok(decoded), Err)
+        reason_to_wait.map_or(Ok(decoded), Err)
     }
 
     fn missing_since(&mut self, id: &SchemaId) -> Instant {

@@ -37,7 +37,7 @@ pub(super) use self::settings::{RegistrySettings, check_name, is_registry_proper
 use super::{IncomingMessage, MessageScorer, OutgoingMessage};
 use crate::RowsError;
 
-/// Time for which a stream's status shows a refused schema after its last dead letter.
+/// How long a stream's status warns of a refused output schema, counted from the last dead letter that it caused.
 const WARNING_TTL: Duration = Duration::from_mins(5);
 
 /// Wraps a scorer that knows only JSON. Messages without the id of a schema pass unchanged.
@@ -125,8 +125,9 @@ impl<'a> Translator<'a> {
                 }
             });
         }
-        // The stream waits for a user to register a schema, unless that would hold up another version's
-        // predictions for the same kind of message.
+        // If an output schema is not registered, the batch fails and is retried until a user registers it. But if
+        // another model version's predictions for the same type of row were encoded, waiting would hold those up.
+        // In that case the predictions without a schema become dead letters.
         match unregistered.into_iter().find(|(record, _)| !encoded_records.contains(record)) {
             Some((_, error)) => {
                 self.refusal = None;

@@ -43,13 +43,13 @@ pub(super) enum OutputError {
         "the output schema is not registered, and auto.register.schemas is false. Register it under the subject {subject}"
     )]
     Unregistered { subject: String, schema: String },
-    /// The registry gives no verdict now.
+    /// The registry has neither accepted nor refused the schema, for example because it is down.
     #[error("{0}")]
     Unavailable(String),
 }
 
 impl OutputError {
-    /// The message for a status. Unlike that in each dead letter, it includes the schema to register.
+    /// The text for the stream's status. Unlike the text in a dead letter, it includes the schema to register.
     pub(super) fn with_schema(&self) -> String {
         match self {
             Self::Unregistered { schema, .. } if schema.len() <= SCHEMA_DISPLAYED_BYTES_MAX => {
@@ -66,7 +66,7 @@ pub(super) struct AcceptedSchema {
     encoder: Encoder,
     /// For each output in the schema, the index of its value and the number of lists to wrap it in.
     sources: Vec<(usize, usize)>,
-    /// Whether the registry has refused the exact schema.
+    /// Whether this is a looser variant of the schema, used because the registry refused the exact one.
     pub is_relaxed: bool,
 }
 
@@ -183,6 +183,7 @@ impl OutputSchemas {
             }
         }
 
+        // Tries the exact schema, and then one that is relaxed to be compatible with the subject's latest.
         let is_ambiguous = fields.iter().any(|field| field.declared != field.observed);
         let latest = if is_ambiguous { latest_of(&subject)? } else { None };
         let refusal = match submit(&subject, exact, latest.as_ref()) {
@@ -202,7 +203,7 @@ impl OutputSchemas {
             SchemaSubmission::Register => registry.register(subject, schema),
             SchemaSubmission::LookUp => registry.look_up(subject, schema),
             SchemaSubmission::DryRun => match registry.test_compatibility(subject, schema) {
-                // A schema that was registered earlier keeps its id, whatever has followed it.
+                // A schema that is already registered can be used even if it is incompatible with later versions.
                 Err(rejected @ RegistryError::Rejected(_)) => {
                     registry.look_up(subject, schema).or(Err(rejected))
                 }
@@ -241,7 +242,9 @@ fn layout(
         };
         let keeps_observed = declared != observed && is_registered(observed) && !is_registered(declared);
         let (name, rank) = if keeps_observed { observed } else { declared };
-        placed.insert(name, (FieldType { scalar: *scalar, rank: *rank }, (index, rank - observed.1)));
+        let (_, observed_rank) = observed;
+        let extra_lists = rank - observed_rank;
+        placed.insert(name, (FieldType { scalar: *scalar, rank: *rank }, (index, extra_lists)));
     }
     placed.into_iter().map(|(name, (field_type, source))| ((name.clone(), field_type), source)).unzip()
 }

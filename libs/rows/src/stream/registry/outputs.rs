@@ -35,7 +35,7 @@ pub(super) type OutputFields = BTreeMap<String, FieldType>;
 pub struct OutputRanks(BTreeMap<String, usize>);
 
 impl OutputRanks {
-    /// Reads the ranks from a signature.
+    /// Reads the ranks from a signature, in whose shapes -1 marks an axis of variable length.
     pub fn new(inputs: &[ColumnSpec], outputs: &[ColumnSpec]) -> Self {
         let is_first_variable = |spec: &ColumnSpec| spec.shape.first() == Some(&-1);
         let has_batch_axis = inputs.iter().any(is_first_variable);
@@ -83,7 +83,7 @@ pub(super) fn output_fields(
                 rank += 1;
                 data_type = item.data_type();
             }
-            // The columns of classes have names of their own, and are never lists.
+            // A tensor may be split into one column per class. Those have names of their own, and are never lists.
             let declared_rank =
                 if *column.name() == tensor.name { outputs.ranks.0.get(&tensor.name) } else { None };
             let declared_name = free_name(column.name(), |name| {

@@ -19,7 +19,7 @@ const TRUSTSTORE: &str = "schema.registry.ssl.truststore.location";
 const TRUSTSTORE_TYPE: &str = "schema.registry.ssl.truststore.type";
 const KEYSTORE: &str = "schema.registry.ssl.keystore.location";
 const KEYSTORE_TYPE: &str = "schema.registry.ssl.keystore.type";
-const KNOWN: [&str; 5] = [URL, TRUSTSTORE, TRUSTSTORE_TYPE, KEYSTORE, KEYSTORE_TYPE];
+const PREFIXED: [&str; 5] = [URL, TRUSTSTORE, TRUSTSTORE_TYPE, KEYSTORE, KEYSTORE_TYPE];
 const NORMALIZES: &str = "normalize.schemas";
 const USES_LATEST: &str = "use.latest.version";
 const VALIDATES: &str = "json.fail.invalid.schema";
@@ -105,12 +105,12 @@ pub(in crate::stream) fn is_registry_property(name: &str) -> bool {
     name.starts_with(PREFIX) || name.starts_with("bearer.auth.") || SHORT.contains(&name)
 }
 
-/// Refuses a registry property that Starling does not have. The text of the error follows the name.
+/// Refuses a registry property that Starling does not have. The caller puts the name before the error's text.
 pub(in crate::stream) fn check_name(name: &str) -> Result<(), String> {
-    if KNOWN.contains(&name) || SHORT.contains(&name.strip_prefix(PREFIX).unwrap_or(name)) {
+    if PREFIXED.contains(&name) || SHORT.contains(&name.strip_prefix(PREFIX).unwrap_or(name)) {
         Ok(())
     } else {
-        Err(format!("is not known; there are {} and {}", KNOWN.join(", "), SHORT.join(", ")))
+        Err(format!("is not known; there are {} and {}", PREFIXED.join(", "), SHORT.join(", ")))
     }
 }
 
@@ -173,7 +173,7 @@ impl RegistrySettings {
                 ));
             }
         };
-        // For brokers, a folder and the word `probe` are allowed too.
+        // The brokers' CA setting may also be a folder or the word `probe`, but the registry's client needs a file.
         let of_brokers = get(CERTIFICATES_OF_BROKERS).map(PathBuf::from).filter(|path| path.is_file());
         Ok(Some(Self {
             urls: urls.split(',').map(|url| address(url.trim())).collect::<Result<_, _>>()?,
@@ -193,7 +193,7 @@ impl RegistrySettings {
 fn address(url: &str) -> Result<Url, RowsError> {
     let parsed = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     let parsed = parsed.ok_or_else(|| refused(URL, "must begin with http:// or https://"))?;
-    // Such a password would be mistaken for the path, which errors show.
+    // An `@` after the host means that part of a password was parsed as the path, which errors would reveal.
     if parsed[url::Position::BeforePath..].contains('@') {
         Err(refused(URL, &format!("has a password with /, ? or # in it; put the login in {LOGIN}")))
     } else {

@@ -21,7 +21,7 @@ use super::selection::{FieldSelection, with_placeholders};
 use crate::identifiers::{identifier, identifiers};
 use crate::source::turn_uuids_into_texts;
 
-/// The decoder expects an id before each value. It is given this one, since it knows a single schema.
+/// The decoder expects a zero byte and a schema id before each value. Its only schema is stored under the id 0.
 const FRAME: [u8; 5] = [0; 5];
 
 pub(super) struct Avro {
@@ -40,7 +40,8 @@ struct Record {
     inputs: Vec<usize>,
     /// A record of only those fields.
     input_schema: AvroSchema,
-    /// JSON members that let the error for a missing input list the other fields.
+    /// JSON members that stand in for the fields that are not decoded, so that an error about a missing input can
+    /// list the fields that the message does have.
     placeholders: Vec<u8>,
     /// Indexes of the kept fields.
     kept: Vec<usize>,
@@ -125,7 +126,7 @@ impl Record {
         builder.build_decoder().map_err(message_of)
     }
 
-    /// A broken value leaves a part of its row in the decoder, so each attempt has a new one.
+    /// A broken value leaves a part of its row in the decoder, so each call creates a new decoder.
     fn inputs_as_json(&self, values: &[&[u8]]) -> Result<Vec<Vec<u8>>, String> {
         if self.inputs.is_empty() {
             return Ok(vec![b"{}".to_vec(); values.len()]);
@@ -201,8 +202,8 @@ impl Codec for Avro {
         for (_, field) in schema::fields(definition).enumerate().filter(|(index, _)| kept.contains(index)) {
             let mut field = field.clone();
             field["type"] = schema::inline_named_types(&field["type"], namespace, &self.known, &mut done);
-            // A field with a default may follow a schema that does not have it, such as that of another kind
-            // of event.
+            // A relaxed schema gives every field a default. That makes it compatible with an earlier schema that
+            // lacks the field, such as the schema of another kind of event.
             let is_relaxed = variant.relaxed_for.is_some();
             recodings.push(if is_relaxed { schema::give_default(&mut field) } else { Recoding::Unchanged });
             fields.push(field);
@@ -272,6 +273,7 @@ fn write_value(
         let is_nullable = rank == 0 && scalar == ScalarType::Number;
         let write = if is_nullable { write_nullable } else { write_value };
         items.iter().try_for_each(|item| write(item, FieldType { scalar, rank }, out))?;
+        // An empty block ends the array.
         write_long(0, out);
         return Ok(());
     }

@@ -83,38 +83,38 @@ fn resolved(name: &str, namespace: &str, known: &Definitions) -> String {
     if known.contains_key(&nearby) { nearby } else { name.to_owned() }
 }
 
-/// The schema with the definition of each named type where the type is used first. `done` holds the types that
-/// were defined before.
+/// Replaces the first use of each named type with its definition. Types in `already_defined` are referred to by
+/// name, because Avro allows only one definition of each.
 pub(super) fn inline_named_types(
     schema: &Value,
     namespace: &str,
     known: &Definitions,
-    done: &mut BTreeSet<String>,
+    already_defined: &mut BTreeSet<String>,
 ) -> Value {
     match schema {
         Value::String(name) if !TYPE_KEYWORDS.contains(&name.as_str()) => {
             let name = resolved(name, namespace, known);
             match known.get(&name) {
-                Some(definition) if !done.contains(&name) => {
-                    inline_named_types(&Value::Object(definition.clone()), namespace, known, done)
+                Some(definition) if !already_defined.contains(&name) => {
+                    inline_named_types(&Value::Object(definition.clone()), namespace, known, already_defined)
                 }
                 _ => Value::String(name),
             }
         }
         Value::Array(branches) => {
-            branches.iter().map(|branch| inline_named_types(branch, namespace, known, done)).collect()
+            branches.iter().map(|branch| inline_named_types(branch, namespace, known, already_defined)).collect()
         }
         Value::Object(object) => {
-            // `{"type": {"type": "int"}}` is the type within.
+            // A wrapper such as `{"type": {"type": "int"}}` means the same as the type inside it.
             if let Some(kind) = object.get("type")
                 && kind.as_str().is_none_or(|word| !TYPE_KEYWORDS.contains(&word))
             {
-                return inline_named_types(kind, namespace, known, done);
+                return inline_named_types(kind, namespace, known, already_defined);
             }
             let named = name_of(object, namespace);
             let name = named.as_ref().map(Name::full);
             if let Some(name) = &name
-                && !done.insert(name.clone())
+                && !already_defined.insert(name.clone())
             {
                 return Value::String(name.clone());
             }
@@ -122,12 +122,12 @@ pub(super) fn inline_named_types(
             let mut object = name.and_then(|name| known.get(&name)).unwrap_or(object).clone();
             for part in ["items", "values"] {
                 if let Some(part) = object.get_mut(part) {
-                    *part = inline_named_types(part, namespace, known, done);
+                    *part = inline_named_types(part, namespace, known, already_defined);
                 }
             }
             let fields = object.get_mut("fields").and_then(Value::as_array_mut).into_iter().flatten();
             for kind in fields.filter_map(|field| field.get_mut("type")) {
-                *kind = inline_named_types(kind, namespace, known, done);
+                *kind = inline_named_types(kind, namespace, known, already_defined);
             }
             Value::Object(object)
         }
@@ -159,7 +159,7 @@ pub(super) enum Recoding {
     Reordered(Vec<i64>),
 }
 
-/// Gives a field without a default the default null. Avro requires null to be the first branch of its type then.
+/// Makes null the default of a field that has none. Its type becomes a union that begins with null, as Avro requires.
 pub(super) fn give_default(field: &mut Value) -> Recoding {
     if field.get("default").is_some() {
         return Recoding::Unchanged;

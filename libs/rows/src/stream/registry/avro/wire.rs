@@ -115,6 +115,7 @@ impl Types {
         path: &[String],
         input: &mut &'a [u8],
     ) -> Result<SplitRow<'a>, String> {
+        let checks_strings = false;
         match (&self.all[index], path.split_first()) {
             (Type::Null, _) => Ok(None),
             (Type::Union(branches), _) => {
@@ -124,7 +125,7 @@ impl Types {
                 let mut parts = Vec::with_capacity(fields.len());
                 for (_, inner) in fields {
                     let before = *input;
-                    self.skip(*inner, input, false, 0).ok_or_else(mismatch)?;
+                    self.skip(*inner, input, checks_strings, 0).ok_or_else(mismatch)?;
                     parts.push(&before[..before.len() - input.len()]);
                 }
                 Ok(Some((index, parts)))
@@ -135,7 +136,7 @@ impl Types {
                     if name == first {
                         row = Some(self.split(*inner, rest, input)?)
                     } else {
-                        self.skip(*inner, input, false, 0).ok_or_else(mismatch)?
+                        self.skip(*inner, input, checks_strings, 0).ok_or_else(mismatch)?
                     }
                 }
                 row.ok_or_else(|| format!("there is no '{}' in it", path.join(".")))
@@ -147,7 +148,9 @@ impl Types {
     /// Whether the strings in a field of a record are valid UTF-8, which consumers insist on.
     pub(super) fn has_valid_strings(&self, record: usize, field: usize, mut bytes: &[u8]) -> bool {
         let Type::Record(_, fields) = &self.all[record] else { return false };
-        self.skip(fields[field].1, &mut bytes, true, 0).is_some()
+        let (_, field_type) = &fields[field];
+        let checks_strings = true;
+        self.skip(*field_type, &mut bytes, checks_strings, 0).is_some()
     }
 
     /// Moves `input` past one value. `None` if the bytes are not a value of this type.
@@ -192,6 +195,7 @@ fn skip_blocks(input: &mut &[u8], skip_item: impl Fn(&mut &[u8]) -> Option<()>) 
         for _ in 0..count.unsigned_abs() {
             let before = input.len();
             skip_item(input)?;
+            // If this item took no bytes, neither do the others, so the rest of the block needs no reading.
             if input.len() == before {
                 if count.unsigned_abs() > EMPTY_ITEMS_MAX {
                     return None;

@@ -87,6 +87,7 @@ impl Codec for JsonSchema {
     }
 
     fn expected_records(&mut self) -> Vec<usize> {
+        // A JSON Schema has only one type of row, whose index is 0.
         vec![0]
     }
 
@@ -134,6 +135,7 @@ impl Codec for JsonSchema {
     fn registered_rank(&self, registered: &Schema, output: &str) -> Option<usize> {
         let registered: Map<String, Value> = serde_json::from_str(&registered.text).ok()?;
         let property = registered.get("properties")?.get(output).filter(|one| one.get("type").is_some())?;
+        // The rank is the number of nested arrays.
         Some(std::iter::successors(property.get("items"), |around| around.get("items")).count())
     }
 }

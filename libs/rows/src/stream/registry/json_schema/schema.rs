@@ -47,8 +47,8 @@ fn describe(document: &Value, schema: &Value, path: &[String], visits_left: &Cel
     ObjectSchema {
         properties: schema["properties"].as_object().cloned().unwrap_or_default(),
         required: required.map(str::to_owned).collect(),
-        // The patterns are not copied, because they could match an output. So the fields that they allow count as
-        // additional ones.
+        // The patterns are not copied, because they could match an output. The fields that they allow then count as
+        // additional properties, so the constraint on those must be dropped too.
         additional: if schema.get("patternProperties").is_none() {
             schema.get("additionalProperties").cloned()
         } else {
@@ -58,6 +58,7 @@ fn describe(document: &Value, schema: &Value, path: &[String], visits_left: &Cel
 }
 
 impl ObjectSchema {
+    /// A closed schema forbids properties that it does not declare. Any other schema is open.
     fn is_closed(&self) -> bool {
         self.additional == Some(Value::Bool(false))
     }
@@ -92,7 +93,8 @@ impl ObjectSchema {
         self
     }
 
-    /// Drops constraints until everything that `latest` allows is valid, which backward compatibility requires.
+    /// Drops constraints until this schema accepts everything that `latest`, the newest registered schema, accepts.
+    /// Backward compatibility requires that.
     /// An output whose type has changed keeps its new type, so that the registry still refuses it.
     pub(super) fn relax(&mut self, latest: &Self, outputs: &OutputFields) {
         let anything = json!({});

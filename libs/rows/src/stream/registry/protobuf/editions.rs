@@ -12,7 +12,8 @@ use super::wire::values_of;
 /// Replaces the option `default` in a source text, because the parser refuses that in proto3.
 const DEFAULT_OPTION: &str = "starling_default";
 
-/// Field numbers in `descriptor.proto`. The generated types are older than editions and drop the features.
+/// Field numbers in `descriptor.proto`. The generated descriptor types predate editions and drop their features, so
+/// the features are read from the encoded bytes by these numbers.
 mod number {
     pub const FILE_MESSAGES: u32 = 4;
     pub const MESSAGE_FIELDS: u32 = 2;
@@ -40,6 +41,7 @@ impl Features {
         let features = values_of(&values_of(compiled, number::OPTIONS).concat(), features_number).concat();
         // Both `IMPLICIT` and `DELIMITED` have the number 2.
         let compiled = |feature: u32| values_of(&features, feature).last().map(|value| *value == [2]);
+        // Gives true if the source's features mention `yes`, false if they mention one of `no`, and else `None`.
         let source = |yes: &str, no: &[&str]| {
             let values = options.iter().filter(|option| is_named(option, "features"));
             let values: String =
@@ -92,7 +94,8 @@ pub(super) fn to_proto2(
     }
     file.syntax = Some("proto2".to_owned());
     file.source_code_info = None;
-    // These files only define features for the code generators of some languages.
+    // Imports of `*_features.proto` are removed, because they only configure code generators. The indexes that
+    // refer to the remaining imports are adjusted.
     let is_used =
         |name: &String| !(name.starts_with("google/protobuf/") && name.ends_with("_features.proto"));
     for index in file.public_dependency.iter_mut().chain(&mut file.weak_dependency) {

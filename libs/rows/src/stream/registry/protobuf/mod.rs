@@ -42,8 +42,9 @@ pub(super) struct Protobuf {
     selection: Rc<FieldSelection>,
     file: FileDescriptor,
     references: Vec<Reference>,
-    /// Whether message indexes count the entry types of maps. Java's clients count the types that the source text
-    /// declares, and clients that register compiled files count all.
+    /// Each value names its type by message indexes: `[1, 0]` is the first type nested in the file's second type.
+    /// This is whether they count the entry types that are generated for maps. Java's clients count only the types
+    /// that the source text declares, and clients that register compiled files count all.
     counts_map_entries: bool,
     /// Full names of the fields of editions that count as zero if they are not set.
     implicit: HashSet<String>,
@@ -117,8 +118,8 @@ impl Protobuf {
         Ok(Self { selection, file, references, counts_map_entries, implicit, records: Vec::new() })
     }
 
-    /// Finds the type that message indexes name. A registry may convert between source and compiled form, so the
-    /// other way of counting is used if only its type matches the fields.
+    /// Finds the type that message indexes name. A registry may convert between source and compiled form, so
+    /// `counts_map_entries` may be wrong. Its opposite is used if only the type found that way matches `fields`.
     fn message_type(&self, indexes: &[usize], fields: &[WireField<'_>]) -> Option<MessageDescriptor> {
         let (first, nested) = indexes.split_first()?;
         let find = |counts_entries: bool| {
@@ -259,7 +260,8 @@ impl Codec for Protobuf {
         self.records.get(record).map(|record| Rc::clone(&record.kept_names)).unwrap_or_default()
     }
 
-    /// All variants are the same: the name includes that of the record, and all fields can be added or removed.
+    /// Only the topic of `variant` matters. The schema is always named after the record, and needs no relaxing
+    /// because Protobuf allows adding and removing fields.
     fn output_schema(
         &self,
         record: usize,
@@ -333,7 +335,7 @@ fn dynamic(value: &Value, scalar: ScalarType) -> Result<Dynamic, String> {
     Ok(match scalar {
         ScalarType::Boolean => Dynamic::Bool(value.as_bool() == Some(true)),
         ScalarType::Integer => Dynamic::I64(signed(value)?),
-        // A list cannot have missing values.
+        // A Protobuf list cannot hold null, so null becomes NaN.
         ScalarType::Number => Dynamic::F64(value.as_f64().unwrap_or(f64::NAN)),
         ScalarType::String => Dynamic::String(value.as_str().unwrap_or_default().to_owned()),
     })

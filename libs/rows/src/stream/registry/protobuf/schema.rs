@@ -12,8 +12,8 @@ use prost_reflect::prost_types::{
 use crate::identifiers::identifiers;
 use crate::stream::registry::outputs::{FieldType, OutputFields, ScalarType};
 
-/// Range for the numbers of outputs. A number follows from its name, so that it stays when a model gets further
-/// outputs.
+/// Range for the field numbers of outputs. Each number is a hash of the output's name, so that it stays the same when
+/// a model gets further outputs.
 const NUMBERS: std::ops::Range<u32> = 2_048..18_000;
 
 pub(super) struct OutputType {
@@ -69,7 +69,7 @@ pub(super) fn output_type(
             ..FieldDescriptorProto::default()
         };
         if is_proto3 && label == Label::Optional {
-            // In this syntax, only members of a `oneof` can be missing.
+            // proto3 represents an optional field as the only member of a `oneof`.
             field.proto3_optional = Some(true);
             field.oneof_index = Some(message.oneof_decl.len() as i32);
             let name = Some(format!("_{name}"));
@@ -85,7 +85,7 @@ pub(super) fn output_type(
     file.package = Some(package);
     file.service.clear();
     file.extension.clear();
-    // The options name packages and classes for other languages, which are those of the messages.
+    // Options such as `java_package` would make the generated classes clash with those of the input schema.
     file.options = None;
     file.source_code_info = None;
     Some(OutputType { file, name, outputs })
