@@ -60,11 +60,13 @@ impl ResponseBudget {
 #[derive(Debug)]
 pub(crate) struct UnsentResponses {
     budget: ResponseBudget,
+    /// Bytes that were passed to the connection and are not written yet.
     bytes: AtomicU64,
     /// Bytes of finished responses in streams that wait behind earlier responses.
     unread_bytes: AtomicU64,
     /// Number of unanswered requests in streams.
     running: AtomicU64,
+    /// Incremented whenever the client has read something.
     taken: AtomicU64,
 }
 
@@ -199,7 +201,7 @@ struct ByteReservation {
 impl Drop for ByteReservation {
     fn drop(&mut self) {
         if self.bytes == 0 {
-            // The bytes were passed on chunk by chunk.
+            // `next_chunk` has moved all the bytes to the reservations of the chunks.
             return;
         }
         self.owner.bytes.fetch_sub(self.bytes, Relaxed);

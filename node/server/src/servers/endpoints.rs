@@ -360,7 +360,7 @@ impl Endpoint {
 /// The part of the table that one port serves.
 pub(super) enum Endpoints {
     Grpc(HashMap<String, Endpoint>),
-    /// A router for each verb that follows a path, and one for the paths without a verb.
+    /// A router for each *verb* (a path suffix such as `:predict`), and one for the paths without a verb.
     Http(Vec<(Option<Verb>, matchit::Router<Endpoint>)>),
 }
 

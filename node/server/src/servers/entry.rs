@@ -1,6 +1,6 @@
 //! The entry point of a port. Every request gets its id here. Its caller is identified and must have the role
-//! that the endpoint requires, and its response is counted. Then the request goes to its handler. The log
-//! level changes none of this.
+//! that the endpoint requires, and its response is counted. Then the request goes to its handler. All of
+//! this happens at every log level.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -142,11 +142,12 @@ impl PortEntry {
         let request_id = RequestId(self.ids.for_request(request.headers()));
         let endpoint = self.endpoints.at(request.uri().path());
         let traced = self.begin_span(&request, peer, endpoint, started);
-        // A span costs more than a small prediction. The errors of predictions contain the id without it.
-        let is_in_span = traced.is_some()
+        // A logging span costs more than a small prediction, so predictions normally get none. Their errors contain
+        // the request id anyway.
+        let needs_log_span = traced.is_some()
             || tracing::enabled!(Level::DEBUG)
             || !endpoint.is_some_and(Endpoint::is_prediction);
-        let span = if is_in_span {
+        let span = if needs_log_span {
             // The span has the level of errors, so that the id is logged at every log level.
 
             let trace_id = traced.as_ref().map(|span| format!("{:032x}", span.traceparent().trace_id));
@@ -164,9 +165,9 @@ impl PortEntry {
         let is_page = endpoint.is_some_and(|endpoint| endpoint.is_page);
         let is_signed = endpoint.is_some_and(|endpoint| endpoint.accepts_signature)
             && webhook::has_signature(request.headers());
-        let listed = &self.node.settings.cors_origins;
-        let may_be_listed = !listed.is_empty() && endpoint.is_some_and(Endpoint::allows_cors);
-        let origin = may_be_listed.then(|| ListedOrigin::new(request.headers(), listed)).flatten();
+        let cors_origins = &self.node.settings.cors_origins;
+        let is_cors_enabled = !cors_origins.is_empty() && endpoint.is_some_and(Endpoint::allows_cors);
+        let origin = is_cors_enabled.then(|| ListedOrigin::new(request.headers(), cors_origins)).flatten();
         if let Some(origin) = &origin {
             if let Some(mut preflight) = ListedOrigin::preflight_response(&request) {
                 origin.clone().allow(preflight.headers_mut());
@@ -235,7 +236,7 @@ impl PortEntry {
         self.tracer.as_ref()?.begin(request.headers(), started, work).map(Arc::from)
     }
 
-    /// Pages get the user and role, since they show only the actions that the user may take.
+    /// Authorizes a web UI request. Stores the user and role in it, so that the page can show only permitted actions.
     fn admit_to_page(
         &self,
         peer: &Peer,
@@ -294,7 +295,7 @@ impl PortEntry {
         in_json(RestError::new(StatusCode::NOT_FOUND, format!("no such path: {path}; {hint}")))
     }
 
-    /// Tries the fast path for predictions, whose `Err` is no failure: it hands the request on to the router.
+    /// Tries the fast path for predictions, then the router. The fast path returns `Err` if it does not apply.
     async fn dispatch(
         &self,
         mut request: Box<Request<RequestBody>>,

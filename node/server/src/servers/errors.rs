@@ -41,6 +41,7 @@ fn exhausted(text: String, retry_after: Duration) -> Status {
     try_again(Code::ResourceExhausted, text, retry_after)
 }
 
+/// Builds a status whose gRPC pushback metadata tells the client when to retry.
 pub(super) fn try_again(code: Code, text: String, retry_after: Duration) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert(PUSHBACK, MetadataValue::from(retry_after.as_millis().max(1) as u64));

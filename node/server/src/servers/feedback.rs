@@ -27,7 +27,7 @@ use super::grpc_calls::grpc_calls;
 use super::security::AuthError;
 use super::{Node, starling_headers};
 
-/// Ten thousand feedback items take a tenth of this.
+/// Maximum size of a request. It is enough for about 100,000 feedback items.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of unread responses of one stream. Beyond it, the stream waits for its client.
 const RESPONSES_QUEUED_MAX: usize = 4;
@@ -42,9 +42,9 @@ pub(super) struct FeedbackService {
     node: Arc<Node>,
 }
 
-/// Records feedback on the control runtime, and responds once its labels are on disk too. A failure of the
-/// inference log fails only requests with labels that nothing else stores, so that experiments do not depend
-/// on it. If the caller disconnects, this call ends, but feedback that was already accepted stays recorded.
+/// Records feedback on the control runtime, and responds once its labels are on disk too. If the inference log
+/// fails, only requests with labels or clicks fail. Rewards are also stored elsewhere, so experiments continue.
+/// If the caller disconnects, this call ends, but feedback that was already accepted stays recorded.
 /// An `Err` item could not be parsed, and already has its receipt. With `wait_counted`, the call also waits until the
 /// rewards count in their experiments.
 pub(super) async fn record(
@@ -57,7 +57,7 @@ pub(super) async fn record(
     let running = node.running().map_err(|starting| FeedbackError::Unavailable(starting.to_string()))?;
     let feedback = running.feedback.clone();
     let deadline = Instant::now() + timeout;
-    let needs_log =
+    let needs_inference_log =
         items.iter().any(|item| matches!(item, Ok(ParsedFeedback::Label(_) | ParsedFeedback::Click(..))));
     let (entries, items) = {
         let is_allowed = |model: &str| models.have(model);
@@ -74,7 +74,7 @@ pub(super) async fn record(
         let answers = feedback.record(items, wait_counted, deadline).await?;
         match tokio::time::timeout(timeout, log.store(entries.finish(&answers))).await {
             Ok(Ok(())) => Ok(answers),
-            _ if !needs_log => Ok(answers),
+            _ if !needs_inference_log => Ok(answers),
             Ok(Err(error)) => Err(FeedbackError::Unavailable(format!("{error}; send the feedback again"))),
             Err(_) => Err(FeedbackError::Unavailable(format!(
                 "the disk has not stored the labels within {timeout:?}; send the feedback again"
@@ -101,7 +101,7 @@ async fn on_control<T: Send + 'static>(
 
 impl FeedbackService {
     #[allow(clippy::result_large_err, reason = "tonic's handlers answer with a Status by value")]
-    fn timeout<T>(&self, request: &Request<T>) -> Result<Duration, Status> {
+    fn authenticate_and_get_timeout<T>(&self, request: &Request<T>) -> Result<Duration, Status> {
         auth(request.extensions())?;
         let requested = starling_headers::grpc_timeout(request.metadata().as_ref())
             .map_err(|error| infer_status(&error))?;
@@ -111,7 +111,7 @@ impl FeedbackService {
 }
 
 /// Waits until the caller's rate limit admits one more request, so that a fast sender is read more slowly.
-async fn admit_in_time(node: &Node, headers: &HeaderMap) -> Result<(), AuthError> {
+async fn wait_for_rate_limit(node: &Node, headers: &HeaderMap) -> Result<(), AuthError> {
     loop {
         match node.security.admit_again(headers) {
             Err(AuthError::TooFast { retry_after }) => tokio::time::sleep(retry_after).await,
@@ -146,13 +146,13 @@ grpc_calls! {
 
 impl FeedbackService {
     async fn record(&self, request: Request<RecordRequest>) -> Result<Response<RecordResponse>, Status> {
-        let timeout = self.timeout(&request)?;
+        let timeout = self.authenticate_and_get_timeout(&request)?;
         let models = auth(request.extensions())?.models.clone();
         answer(&self.node, &models, request.into_inner(), timeout).await.map(Response::new)
     }
 
     async fn count(&self, request: Request<CountRequest>) -> Result<Response<CountResponse>, Status> {
-        self.timeout(&request)?;
+        self.authenticate_and_get_timeout(&request)?;
         let running = self.node.running().map_err(|starting| Status::unavailable(starting.to_string()))?;
         let counted = running.inference.count_held(&request.into_inner().group).await;
         let requests = counted.map_err(|error| super::errors::infer_status(&error))? as u64;
@@ -164,7 +164,7 @@ impl FeedbackService {
         &self,
         request: Request<Streaming<RecordRequest>>,
     ) -> Result<Response<FeedbackResponses>, Status> {
-        self.timeout(&request)?;
+        self.authenticate_and_get_timeout(&request)?;
         let models = auth(request.extensions())?.models.clone();
         let headers = request.metadata().as_ref().clone();
         let (sender, receiver) = mpsc::channel(RESPONSES_QUEUED_MAX);
@@ -183,7 +183,7 @@ impl FeedbackService {
                     Ok(Some(request)) => {
                         // The first request was admitted together with the stream.
                         let admitted = if std::mem::replace(&mut has_started, true) {
-                            admit_in_time(&node, &headers).await
+                            wait_for_rate_limit(&node, &headers).await
                         } else {
                             Ok(())
                         };

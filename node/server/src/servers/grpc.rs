@@ -424,7 +424,7 @@ pub(super) fn auth(extensions: &http::Extensions) -> Result<&AuthContext, Status
     extensions.get().ok_or_else(|| Status::unauthenticated("the caller was not identified"))
 }
 
-/// Refusals are not logged, since the client caused them.
+/// Converts an error to a gRPC status. Takes it by value, for use with `map_err`.
 fn refused(error: InferError) -> Status {
     infer_status(&error)
 }

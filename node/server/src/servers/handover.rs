@@ -40,7 +40,7 @@ impl Departure {
         match self {
             Self::Stop => can_announce && has_target && running.inference_log.has_data(),
             Self::Leave => true,
-            // Other nodes may have tables, and cannot know that this one has none.
+            // Even an empty inference log is handed over, because the other nodes cannot know that it is empty.
             Self::Removal => has_target || running.inference_log.has_data(),
         }
     }
@@ -73,8 +73,8 @@ pub async fn prepare(running: &RunningNode, departure: Departure) -> Result<(), 
     files.and(log)
 }
 
-/// Gives up leadership, the vote if the other voters need it, and the models that only this node has loaded, while it
-/// still serves.
+/// While the node still serves, transfers its Raft leadership and the models that only it has loaded. It also gives up
+/// its Raft vote if the other voters need that.
 pub async fn give_up_work(running: &RunningNode, limit: Duration) {
     let vote = async {
         if let Some(cluster) = running.cluster.read().await.as_ref() {
@@ -165,10 +165,10 @@ pub(super) async fn before_removal(node: Arc<Node>, is_final: bool) -> Result<()
 pub async fn await_removal_response(node: &Node) {
     let Ok(running) = node.running() else { return };
     let deadline = Instant::now() + QUORUM_WAIT_MIN;
-    let mut is_open = node.removals.includes(running.consensus.node_id());
-    // One more pause follows the result, in which the response is sent.
-    while is_open && Instant::now() < deadline {
-        is_open = node.removals.includes(running.consensus.node_id());
+    let mut is_removing = node.removals.includes(running.consensus.node_id());
+    // The check precedes the sleep, so one more pause follows the end of the removal. The response is sent in it.
+    while is_removing && Instant::now() < deadline {
+        is_removing = node.removals.includes(running.consensus.node_id());
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
@@ -206,18 +206,18 @@ impl TimeLimit<'_> {
 
     /// Runs a step that waits for the Raft log, until the quorum has been missing for too long.
     async fn with_quorum<E: Display>(&self, step: impl Future<Output = Result<(), E>>) -> Result<(), String> {
-        let lost = async {
-            let mut seen = Instant::now();
-            while seen.elapsed() < self.timeout {
+        let quorum_lost = async {
+            let mut last_quorum_at = Instant::now();
+            while last_quorum_at.elapsed() < self.timeout {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 if self.consensus.status().has_quorum {
-                    seen = Instant::now();
+                    last_quorum_at = Instant::now();
                 }
             }
         };
         tokio::select! {
             done = step => done.map_err(|error| error.to_string()),
-            () = lost => Err("the cluster has no quorum".to_owned()),
+            () = quorum_lost => Err("the cluster has no quorum".to_owned()),
         }
     }
 }

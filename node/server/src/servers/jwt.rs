@@ -41,6 +41,7 @@ pub(super) struct Provider {
     roles: BTreeMap<String, Role>,
     /// The provider's public keys by key id.
     keys: ArcSwap<HashMap<String, DecodingKey>>,
+    /// Notified when a token names an unknown key, so that the keys are fetched again early.
     unknown_key: Notify,
     /// Verified tokens by their hash.
     checked: Mutex<HashMap<[u8; 32], VerifiedToken>>,
@@ -82,7 +83,7 @@ impl Provider {
         self.identify_until(token).map(|(auth, role, _)| (auth, role))
     }
 
-    /// Also returns the expiry time of the token, in seconds since the Unix epoch.
+    /// Like `identify`, but also returns the expiry time of the token, in seconds since the Unix epoch.
     pub(super) fn identify_until(&self, token: &str) -> Result<(AuthContext, Role, u64), AuthError> {
         let hash = tokens::hash(token);
         let known = self.checked.lock().get(&hash).cloned();
@@ -99,8 +100,8 @@ impl Provider {
             "none of its groups has a role here (`jwt_role_claim`, `jwt_roles`)",
         ))?;
         let principal = Principal::named(&format!("jwt:{subject}"));
-        let auth =
-            AuthContext { code: by_token(role == Role::Admin), ..AuthContext::unrestricted(principal) };
+        let may_push_code = role == Role::Admin;
+        let auth = AuthContext { code: by_token(may_push_code), ..AuthContext::unrestricted(principal) };
         let mut checked = self.checked.lock();
         if checked.len() >= CHECKED_MAX {
             checked.clear();

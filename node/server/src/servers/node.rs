@@ -33,7 +33,7 @@ use crate::telemetry::{Metrics, Tracer};
 
 /// Time after which a new node is ready even if it has not become a voter.
 const VOTE_WAIT_MAX: Duration = Duration::from_secs(30);
-/// A leader of an older release never reports that a node is healthy.
+/// Longest wait for the leader to report a starting node as healthy. A leader of an older release never does so.
 const HEALTH_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// State that all servers of this process share.
@@ -59,7 +59,7 @@ pub struct Node {
     /// Cancelled if this node has stopped serving for a removal that has not happened. It must start again.
     pub was_not_removed: CancellationToken,
     pub(super) removals: Removals,
-    /// The address at which its own processes reach this node, and the file with the secret for that.
+    /// The address at which this node's worker processes call it, and the file with the secret that they present.
     pub own_address: OnceLock<(String, Option<PathBuf>)>,
     leaving: AtomicBool,
     running: OnceLock<RunningNode>,
@@ -187,10 +187,10 @@ impl Node {
     /// Updates whether this node can serve requests.
     pub fn update_readiness(&self) {
         let can_answer = |running: &RunningNode| {
-            // A ready node stays ready if another voter stops responding.
-            let is_awaited =
+            // These waits only delay readiness. A ready node stays ready, even if another voter stops responding.
+            let is_still_joining =
                 || running.awaits_health() || (!self.settings.non_voting && running.awaits_vote());
-            running.inference.ready() && (self.ready() || !is_awaited())
+            running.inference.ready() && (self.ready() || !is_still_joining())
         };
         let ready = !self.is_leaving() && self.running.get().is_some_and(can_answer);
         self.ready.send_if_modified(|known| std::mem::replace(known, ready) != ready);

@@ -20,7 +20,7 @@ use super::Node;
 
 /// Smallest chunk that extends the time limit: 1 KiB, or a sixteenth of the received data if that is more.
 const CHUNK_BYTES_MIN: usize = 1024;
-const CHUNK_PART: usize = 16;
+const CHUNK_DIVISOR: usize = 16;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReadLimits<'a> {
@@ -31,7 +31,7 @@ pub(super) struct ReadLimits<'a> {
 }
 
 impl<'a> ReadLimits<'a> {
-    /// Conditions for requests that may be large.
+    /// Limits for requests that may be large, whose data therefore counts against the node's memory limit.
     pub(super) fn new(node: &Node, inference: &'a Inference) -> Self {
         Self { timeout: node.settings.header_read_timeout, admission: Some(inference.admission()) }
     }
@@ -95,7 +95,8 @@ impl ReadTimer {
         .await
     }
 
-    /// Call this when no more data than `kept_bytes` has arrived. Returns `Ready` if the node stops waiting.
+    /// Call this when the body has no data ready. `kept_bytes` is the amount already buffered. Returns `Ready` if the
+    /// read must be aborted.
     pub(super) fn poll(
         &mut self,
         kept_bytes: usize,
@@ -125,7 +126,7 @@ impl ReadTimer {
     /// Returns the start of the current wait, which restarts whenever a large enough chunk has arrived.
     fn waits_since(&mut self, kept_bytes: usize, now: Instant) -> Instant {
         match self.since {
-            Some((since, bytes)) if kept_bytes < bytes + (bytes / CHUNK_PART).max(CHUNK_BYTES_MIN) => since,
+            Some((since, bytes)) if kept_bytes < bytes + (bytes / CHUNK_DIVISOR).max(CHUNK_BYTES_MIN) => since,
             _ => self.since.insert((now, kept_bytes)).0,
         }
     }

@@ -135,12 +135,12 @@ impl<'a> Scope<'a> {
         self.access(|| self.subject_of(&object_name.parse().ok()?))
     }
 
-    /// Whether findings and readings about the object are shown.
+    /// Whether findings and alert values about the object are shown.
     pub(super) fn shows(self, object: &ObjectRef) -> bool {
         self.access(|| self.subject_of(object)) >= Access::Document
     }
 
-    /// `document` is `None` if it is not known any more.
+    /// Returns the view of a resource with this document. `document` is `None` if it is no longer known.
     pub(super) fn for_document(self, key: &ResourceKey, document: Option<&str>) -> ResourceView<'a> {
         let access = self.access(|| subject_of(key.kind.as_str(), key.name.as_str(), document, self.state));
         let is_limited_alert = !self.models.are_all() && key.kind.as_str() == Alert::NAME;
@@ -154,13 +154,14 @@ impl<'a> Scope<'a> {
         ResourceView { scope: self, access, details }
     }
 
-    /// The resource that had this name at a log entry. A later one of the same name may be another team's.
+    /// Returns the view of the resource that had this key at the Raft log index `at`. A resource that was created later
+    /// (its `uid` is the index of its creation) is ignored, because it may belong to another team.
     pub(super) fn for_resource(self, key: &ResourceKey, at: LogIndex) -> ResourceView<'a> {
         let resource = self.state.resources.get(key).filter(|resource| resource.uid <= at);
         self.for_document(key, resource.map(|resource| &*resource.document))
     }
 
-    /// Whether a series of a metric is shown.
+    /// Whether a metric series is shown: it must be about one of the token's models, or its labels hold only names.
     pub(super) fn shows_series(self, labels: &[LabelPair]) -> bool {
         let is_own = labels.iter().any(|label| label.name() == "model" && self.models.have(label.value()));
         let is_name = |label: &LabelPair| match label.name() {

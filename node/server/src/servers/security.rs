@@ -236,7 +236,7 @@ impl Security {
         if least > PROXIED_ROLE && self.trusts_by_address(&auth) && is_proxied(peer, request) {
             return Err(AuthError::Proxied { least });
         }
-        // Callers with a lower role cannot push.
+        // `code` is the permission to push models that run code. Endpoints for lower roles never need it.
         let code = if least > PROXIED_ROLE {
             self.decide_code_permission(peer, request, auth.code)
         } else {
@@ -245,7 +245,7 @@ impl Security {
         Ok(AuthContext { role, code, ..auth })
     }
 
-    /// `presented` is the permission granted by the caller's token.
+    /// Decides whether the caller may push models that run code. `presented` is the permission that its token grants.
     fn decide_code_permission<B>(
         &self,
         peer: &Peer,
@@ -359,6 +359,7 @@ impl Security {
             // Other tokens are meant for other systems, such as a proxy in between.
             _ => {}
         }
+        // Without a token, the address decides. A web page that is listed in `cors_origins` gets the role predictor.
         let principal = if peer.is_local() {
             if self.insecure {
                 Principal::local()
@@ -459,7 +460,8 @@ fn is_loopback(requested_host: &str) -> bool {
     }
 }
 
-/// Accepts addresses and names without a dot. A public host name can be pointed at any address by its owner.
+/// Whether the host is an IP address, a name without a dot, or a name under `.localhost`. Other names are not trusted,
+/// because their owner can point them at this node (DNS rebinding).
 fn is_own_name(requested_host: &str) -> bool {
     let Ok(requested_host) = requested_host.parse::<Authority>() else { return false };
     let host = requested_host.host();

@@ -156,8 +156,8 @@ fn response_header(key: &str, choice: &ParameterChoice) -> Option<(HeaderName, H
         ParameterChoice::DoubleParam(number) => number.to_string().parse().ok()?,
         ParameterChoice::StringParam(text) => text.parse().ok()?,
     };
-    // HTTP/2 remembers headers to send them in one byte the next time. A value that is new in every response
-    // would push out all the others.
+    // Marking a header as sensitive keeps it out of HTTP/2's header compression table. The prediction id differs in
+    // every response, and would evict the entries that do repeat.
     value.set_sensitive(key == "starling_decision");
     Some((name, value))
 }
@@ -172,6 +172,7 @@ pub(super) fn add_classes(request_headers: &HeaderMap, answer: &ModelInferRespon
         Some((output.name.clone(), serde_json::from_str(listed).ok()?))
     });
     let json = serde_json::Value::Object(classes.collect()).to_string();
+    // Characters outside printable ASCII are written as JSON escapes, so that any client can read the header.
     let in_ascii = json.encode_utf16().map(|unit| match u8::try_from(unit) {
         Ok(letter @ b' '..=b'~') => char::from(letter).to_string(),
         _ => format!("\\u{unit:04x}"),

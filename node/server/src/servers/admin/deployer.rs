@@ -99,7 +99,7 @@ impl Deploy for Deployer {
 
             let state = running.consensus.applied().state;
             let settings = live.as_ref().map(|live| live.settings).unwrap_or_default();
-            // The push replaces or retries a version that could not be loaded.
+            // Versions that failed to load are left out, because a push replaces or retries them.
             let versions: Vec<&Arc<Version>> = match state.models.get(version.model.as_str()) {
                 Some(model) => {
                     model.versions.values().filter(|known| !matches!(known.phase, Phase::Failed(_))).collect()
@@ -112,7 +112,8 @@ impl Deploy for Deployer {
             let taken: Vec<(&str, bool)> =
                 versions.iter().map(|known| (known.label.as_str(), is_same(known))).collect();
             let label = version.source.label_for(&package.sha256, &taken);
-            // An older leader compares only the default label, and would roll out the version that has it.
+            // If a node of an older release became the leader, it would look only for the default label, and so
+            // would roll out the other version that already has that label.
             let has_older_node =
                 state.members.iter().any(|member| member.max_feature_level < FINGERPRINTS_SINCE);
             if has_older_node && label != version.source.default_label {
@@ -249,26 +250,29 @@ async fn applicable_options(
     else {
         return Ok(None);
     };
+    // Options may select a class by its position, and the new model may order its classes differently.
     if picked_classes::has_positions(&options) {
         let old = inspect::picks_of(node, caller, model, live).await.map_err(step_error)?;
         let settings = options.clone().without(OptionKey::Columns);
         let new = inspect::own_classes(node, caller, bare.clone(), live.settings, settings)
             .await
             .map_err(step_error)?;
-        let followed =
+        let remapped =
             picked_classes::remap_positions(options, label, &old, &new).map_err(StepError::permanent)?;
-        followed.notes.iter().for_each(|note| tracing::warn!(model = %model.name, "{note}"));
-        options = followed.options;
+        remapped.notes.iter().for_each(|note| tracing::warn!(model = %model.name, "{note}"));
+        options = remapped.options;
     }
-    let has_its_columns = async {
+    // The `columns` option is inherited only if the new file's feature names match those of the live version.
+    let has_same_columns = async {
         let own = inspect::own_names(node, caller, bare, live.settings).await?;
-        if keep_names(&own, &feature_names(&live.signature), true) {
+        let has_columns = true;
+        if keep_names(&own, &feature_names(&live.signature), has_columns) {
             return Ok(true);
         }
         let file = inspect::local_file(node, caller, live).await?;
         Ok::<_, Status>(inspect::own_names(node, caller, file, live.settings).await? == own)
     };
-    let columns_apply = !options.has(OptionKey::Columns) || has_its_columns.await.map_err(step_error)?;
+    let columns_apply = !options.has(OptionKey::Columns) || has_same_columns.await.map_err(step_error)?;
     Ok(if columns_apply { Some(options) } else { options.without(OptionKey::Columns) })
 }
 

@@ -1,4 +1,4 @@
-//! Formats events as human-readable text, and lists the objects that they concern. Pure.
+//! Formats events as human-readable text, and lists the objects that they concern. Does no I/O.
 //! A *fence* makes a traffic switch atomic across nodes. A *detail* is a named status entry of a resource.
 
 use std::borrow::Cow;
@@ -16,7 +16,7 @@ use starling_domain::{
     RolloutEvent, RouteEvent, State,
 };
 
-/// Number of parts of resources that one line spells out.
+/// Maximum number of list items, such as status updates, that one line shows. The others are only counted.
 const NAMED_MAX: usize = 3;
 
 /// Describes an event in one line. `before` are the weights that the route had, if they are known. `label`
@@ -32,7 +32,7 @@ pub(super) fn describe(event: &Event, before: Option<&Weights>, label: &dyn Fn(O
     }
 }
 
-/// Names the objects that an event is about, such as `rollout/eta-v5` and `model/eta`, the closest first.
+/// Names the objects that an event is about, such as `rollout/eta-v5` and `model/eta`, the most specific first.
 pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
     let model = model_of(event, state).map(|model| format!("model/{model}"));
     let objects: Vec<String> = match event {
@@ -349,7 +349,7 @@ pub(super) fn named(key: &ResourceKey, separator: char) -> String {
     format!("{}{separator}{}", key.kind.as_str().to_ascii_lowercase(), key.name)
 }
 
-/// Returns the state in a status or detail, with its reason.
+/// Formats the `state` field of a status or detail as `state: reason`.
 fn state(json: &str) -> String {
     let fields: Value = serde_json::from_str(json).unwrap_or_default();
     let text = |field: &str| fields[field].as_str().unwrap_or_default();

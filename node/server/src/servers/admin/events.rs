@@ -28,7 +28,8 @@ const PAGE: usize = 256;
 const WAITING_MAX: usize = 256;
 /// Maximum number of events returned by a backward search.
 const NEWEST_MAX: usize = 1_000;
-/// Number of files that are searched for the weights before the oldest event of a response.
+/// A route change is described together with the previous weights. This is the maximum number of history files that
+/// are searched for those weights.
 const FILES_BEFORE_MAX: usize = 2;
 
 pub(super) fn stream(
@@ -46,7 +47,7 @@ pub(super) fn stream(
     })
 }
 
-/// Refuses a name without its kind, which would find nothing.
+/// Refuses a filter that lacks the object's kind, such as `eta` for `model/eta`, because it would match no event.
 fn check_subject_filter(about: &str) -> Result<(), Status> {
     if about.is_empty() || about.contains('/') || about == "cluster" {
         return Ok(());
@@ -71,7 +72,7 @@ async fn send_history(
     let running = node.running()?;
     let mut applied = running.consensus.watch_applied();
     let mut from = request.from_index;
-    let mut routes = LastWeights::default();
+    let mut last_weights = LastWeights::default();
     loop {
         let state = Arc::clone(&applied.borrow_and_update().state);
         let HistoryPage { records, lost } = page(running, EventFilter::All, from, PAGE, timeout).await?;
@@ -80,11 +81,13 @@ async fn send_history(
         from = lost.iter().map(|gap| gap.indexes.end).fold(from, u64::max);
         for mut record in records {
             from = from.max(record.log_index.get() + 1);
+            // `cut` redacts what the caller may not see, and returns false if the entire event is hidden.
             if !event_scope::cut(&mut record.event, record.log_index, Scope { state: &state, models }) {
                 continue;
             }
+            // Unwanted events are converted too, so that the weights they set are remembered.
             let is_wanted = is_wanted(&record, request, &state);
-            let record = routes.described(&record, &state)?;
+            let record = last_weights.described(&record, &state)?;
             described.extend(is_wanted.then_some(record));
         }
         described.sort_by_key(|record| record.log_index);
@@ -105,7 +108,7 @@ async fn send_history(
     }
 }
 
-/// Searches file by file, so that a long history takes no more memory than a short one.
+/// Sends the matching events from newest to oldest. Reads one history file at a time, to bound the memory used.
 async fn send_newest(
     node: &Node,
     request: &EventsRequest,
@@ -174,7 +177,7 @@ async fn send_newest(
     }
 }
 
-/// Represents lost events. No filter leaves it out, since any of them might have matched.
+/// Builds a placeholder for lost events. It is sent regardless of filters, since any lost event might have matched.
 fn lost_record(gap: &HistoryGap, around: &[HistoryRecord]) -> EventRecord {
     EventRecord {
         log_index: gap.last_index(),
@@ -202,9 +205,9 @@ pub(super) async fn to_wire_reversed(
     state: &Arc<State>,
     found: &[HistoryRecord],
 ) -> Result<Vec<EventRecord>, Status> {
-    let mut routes = LastWeights::before(running, state, found).await?;
+    let mut last_weights = LastWeights::before(running, state, found).await?;
     let described: Result<Vec<_>, Status> =
-        found.iter().rev().map(|record| routes.described(record, state)).collect();
+        found.iter().rev().map(|record| last_weights.described(record, state)).collect();
     let mut described = described?;
     described.reverse();
     Ok(described)
@@ -215,7 +218,7 @@ pub(super) async fn to_wire_reversed(
 struct LastWeights(BTreeMap<String, Weights>);
 
 impl LastWeights {
-    /// Looks for the weights before the last of these events, which is the oldest. Weights that were set much
+    /// Finds the weights that applied before `found`, which is ordered from new to old. Weights that were set much
     /// earlier, or before a gap in the history, are not found.
     async fn before(
         running: &RunningNode,
@@ -228,18 +231,18 @@ impl LastWeights {
             .filter(|event| matches!(event, Event::Route(_)) && new_weights(event).is_some());
         let mut missing: BTreeSet<String> =
             changed.filter_map(|event| model_of(event, state)).map(str::to_owned).collect();
-        let mut routes = Self::default();
+        let mut last_weights = Self::default();
         let mut next = found.last().map(|oldest| oldest.log_index);
         for _ in 0..FILES_BEFORE_MAX {
             if missing.is_empty() {
                 break;
             }
             let Some(before) = next else { break };
-            let past = Arc::clone(state);
+            let filter_state = Arc::clone(state);
             let models = missing.clone();
             let is_wanted = move |record: &HistoryRecord| {
                 new_weights(&record.event).is_some()
-                    && model_of(&record.event, &past).is_some_and(|model| models.contains(model))
+                    && model_of(&record.event, &filter_state).is_some_and(|model| models.contains(model))
             };
             let older = match page_back(running, LogIndex::default()..before, PAGE, Duration::ZERO, is_wanted)
                 .await
@@ -252,12 +255,12 @@ impl LastWeights {
                 if let Some((model, weights)) = model_of(event, state).zip(new_weights(event))
                     && missing.remove(model)
                 {
-                    routes.0.insert(model.to_owned(), weights.clone());
+                    last_weights.0.insert(model.to_owned(), weights.clone());
                 }
             }
             next = older.before;
         }
-        Ok(routes)
+        Ok(last_weights)
     }
 
     /// Converts the next event, and remembers the weights that it sets.

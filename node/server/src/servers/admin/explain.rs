@@ -59,11 +59,11 @@ async fn for_decision(
     if let Ok(model) = model_of(&applied.state, &decision)
         && model.epoch() == epoch
     {
-        return explain_decision(&model, &decision).map_err(|error| refusal(&error));
+        return explain_decision(&model, &decision).map_err(|error| error_status(&error));
     }
     let state = state_at(running, LogIndex::new(epoch), timeout).await?;
-    let model = model_of(&state, &decision).map_err(|error| refusal(&error))?;
-    explain_decision(&model, &decision).map_err(|error| refusal(&error))
+    let model = model_of(&state, &decision).map_err(|error| error_status(&error))?;
+    explain_decision(&model, &decision).map_err(|error| error_status(&error))
 }
 
 async fn for_key(
@@ -101,7 +101,7 @@ async fn for_key(
     let parameters = parameters(&request.parameters);
     let metadata = metadata(&request.metadata)?;
     let attributes = Attributes { parameters: Some(&parameters), metadata: Some(&metadata) };
-    explain_key(&model, &request.key, attributes).map_err(|error| refusal(&error))
+    explain_key(&model, &request.key, attributes).map_err(|error| error_status(&error))
 }
 
 fn parameters(texts: &BTreeMap<String, String>) -> ParameterMap {
@@ -127,7 +127,7 @@ async fn state_at(running: &RunningNode, index: LogIndex, timeout: Duration) -> 
         let permit = REPLAY_PERMITS.acquire().await;
         events.state_at(index, timeout / 2, permit).await
     };
-    // The caller's own deadline would not indicate that a retry helps.
+    // Time out just before the caller's deadline, so that the caller gets an error that advises a retry.
     let rebuilt = tokio::time::timeout(timeout * 9 / 10, rebuilt).await.map_err(|_| {
         Status::unavailable(
             "this node is still writing the checkpoints of its history; try again in a minute",
@@ -140,7 +140,7 @@ async fn state_at(running: &RunningNode, index: LogIndex, timeout: Duration) -> 
     })
 }
 
-fn refusal(error: &ExplainError) -> Status {
+fn error_status(error: &ExplainError) -> Status {
     match error {
         ExplainError::NoRoute(_) => Status::failed_precondition(error.to_string()),
         _ => Status::not_found(error.to_string()),

@@ -29,7 +29,7 @@ use crate::servers::Node;
 use crate::servers::errors::artifact_status;
 use crate::servers::node::RunningNode;
 
-/// Number of rows to average over, sampled at random from the newest.
+/// Number of logged rows to average over. They are sampled at random from the newest `NEWEST_ROWS` rows.
 const SAMPLE_ROWS: usize = 100;
 const NEWEST_ROWS: usize = 10_000;
 /// Maximum number of versions to compare.
@@ -52,6 +52,7 @@ pub(super) async fn for_decision(
         model.name
     );
     let rows = running.inference_log.rows(model.name.as_str(), sql).await?;
+    // Only the label of the version is needed here, so no inputs are read.
     let answered_by = rows.cases(Vec::new()).await?.versions.into_iter().next();
     let label = answered_by.ok_or_else(|| {
         Status::not_found(
@@ -108,8 +109,10 @@ pub(super) async fn for_model(
     let mut answer = ModelFactorsResponse::default();
     for (version, background) in compared {
         let (requested, count) = rebuild_request(&rows, &state, model, &version).await?;
+        let all_factors = usize::MAX;
+        let seed = 0;
         let AnswerFactors { background, without, rows } =
-            compute_factors(&node, model, &version, background, requested, usize::MAX, 0).await?;
+            compute_factors(&node, model, &version, background, requested, all_factors, seed).await?;
         let label = version.label.to_string();
         let means = means(&rows);
         answer.versions.push(OfVersion { label, background, rows: count, means, without });
@@ -146,7 +149,7 @@ pub(super) fn named<'a>(state: &'a State, name: &str) -> Result<&'a Arc<Model>, 
     state.models.get(name).ok_or_else(missing)
 }
 
-/// `wanted` is a label or an ordinal; empty for the version with the most traffic.
+/// Finds a version by its label or ordinal. An empty `wanted` selects the version with the most traffic.
 pub(super) fn version_of(state: &State, model: &Arc<Model>, wanted: &str) -> Result<Arc<Version>, Status> {
     let found = match wanted {
         "" => state.favoured_version(model),
@@ -174,9 +177,9 @@ async fn rebuild_request(
     let inputs = recorded_inputs(state, model.name.as_str(), version);
     let is_recorded = |name: &str| inputs.iter().any(|input| input.name == name);
     let required = version.signature.essential_inputs();
-    if let Some(lost) = required.map(|spec| spec.name.as_str()).find(|name| !is_recorded(name)) {
+    if let Some(unlogged) = required.map(|spec| spec.name.as_str()).find(|name| !is_recorded(name)) {
         return Err(Status::failed_precondition(format!(
-            "the model needs the input '{lost}', and `capture` keeps it out of the inference log; request `factors` with the prediction"
+            "the model needs the input '{unlogged}', and `capture` keeps it out of the inference log; request `factors` with the prediction"
         )));
     }
     let cases = rows.cases(inputs).await?;

@@ -33,7 +33,7 @@ pub(super) fn set_fence(request: &SetFenceRequest) -> Result<AdminWrite, Status>
     AdminWrite::new(&request.request_id, Command::Route(RouteCommand::Fence(command)))
 }
 
-/// Proposes a change of a route, after checking that callers are prepared for it or that it is forced. If the
+/// Proposes a route change. Unless `force` is set, it must be compatible with the signature that clients use. If the
 /// route has a fence, waits until every node uses the change, and returns the epoch that it created.
 pub(super) async fn write_route(
     node: &Arc<Node>,
@@ -78,7 +78,7 @@ async fn write_until_in_force(
     };
     let accepted = propose(node, caller, write).await?;
     let settled = wait_until_settled(node, caller, &model, LogIndex::new(accepted.log_index)).await?;
-    let Some((known, route)) = model_and_route(&settled, &model) else { return Ok(accepted) };
+    let Some((stored_model, route)) = model_and_route(&settled, &model) else { return Ok(accepted) };
     if !accepted.changed {
         // An earlier entry already set this route, so its epoch is returned.
         return Ok(WriteResponse { log_index: route.epoch.get(), ..accepted });
@@ -88,7 +88,7 @@ async fn write_until_in_force(
     }
     match weights {
         None => Ok(accepted),
-        Some(weights) if is_in_force(known, route, &weights) => {
+        Some(weights) if is_in_force(stored_model, route, &weights) => {
             Ok(WriteResponse { log_index: route.epoch.get(), ..accepted })
         }
         Some(_) => Err(Status::aborted(format!(

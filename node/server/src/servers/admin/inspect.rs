@@ -24,7 +24,7 @@ use super::{Caller, lists, push};
 use crate::servers::Node;
 use crate::servers::errors::artifact_status;
 
-const FILES_KEPT_MAX: usize = 4_096;
+const CACHED_ARTIFACTS_MAX: usize = 4_096;
 /// The file hashes of each artifact. Without this cache, every release would hash all earlier versions again.
 static FILES: Mutex<BTreeMap<ArtifactDigest, Arc<ModelFiles>>> = Mutex::new(BTreeMap::new());
 
@@ -45,7 +45,8 @@ pub(super) async fn inspect(
     )
     .await?;
     let files = read_files(file).await?;
-    let state = lists::state(node.running()?, false, caller.timeout).await?.state;
+    let allow_stale = false;
+    let state = lists::state(node.running()?, allow_stale, caller.timeout).await?.state;
     let mut response = InspectVersionResponse {
         signature: serde_json::to_string(&signature).map_err(|error| Status::internal(error.to_string()))?,
         feature_names: feature_names(&signature),
@@ -91,7 +92,8 @@ pub(super) async fn inspect_classes(
     let (announced, mut upload) = push::receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
     let own = own_classes(&node, &caller, file, announced.settings, None).await?;
-    let state = lists::state(node.running()?, false, caller.timeout).await?.state;
+    let allow_stale = false;
+    let state = lists::state(node.running()?, allow_stale, caller.timeout).await?.state;
     let mut response =
         InspectClassesResponse { own: output_classes::to_wire(&own), of_live_version: Vec::new() };
     if let Some((model, label)) = state.models.get(announced.model.as_str()).zip(announced.label)
@@ -102,7 +104,7 @@ pub(super) async fn inspect_classes(
     Ok(response)
 }
 
-/// The classes of a model's own outputs, if it gets these options besides its own.
+/// Returns the classes of a model's outputs before any output map is applied. `options` are added to the model's own.
 pub(super) async fn own_classes(
     node: &Node,
     caller: &Caller,
@@ -117,7 +119,8 @@ pub(super) async fn own_classes(
     Ok(push::inspect(node, caller, None, file, settings, prepare).await?.classes)
 }
 
-/// The classes of a version whose outputs select single elements. Its file is read only if no node knows the classes.
+/// Returns a version's output classes with their *picks*: the single elements that its outputs select. The version's
+/// file is read only if the classes that are already known include no pick.
 pub(super) async fn picks_of(
     node: &Node,
     caller: &Caller,
@@ -156,7 +159,8 @@ fn remove_samples_and_columns(folder: &Path) -> io::Result<()> {
     remove_option(folder, OptionKey::Columns)
 }
 
-/// Golden samples are removed too, because they have the names that the option gives.
+/// Removes an option from an unpacked bundle. Also removes the golden samples (requests with their expected
+/// responses), because they use the input or output names that the option defines.
 fn remove_option(folder: &Path, key: OptionKey) -> io::Result<()> {
     let golden = folder.join(GOLDEN_FOLDER);
     let path = folder.join(OPTIONS_FILE);
@@ -189,7 +193,7 @@ pub(super) async fn files_of(
     }
     let files = Arc::new(read_files(local_file(node, caller, version).await?).await?);
     let mut cache = FILES.lock();
-    if cache.len() >= FILES_KEPT_MAX {
+    if cache.len() >= CACHED_ARTIFACTS_MAX {
         cache.pop_first();
     }
     cache.insert(version.digest, Arc::clone(&files));
@@ -199,8 +203,8 @@ pub(super) async fn files_of(
 pub(super) async fn read_files(file: PathBuf) -> Result<ModelFiles, Status> {
     let read =
         tokio::task::spawn_blocking(move || ModelFiles::read(&file, None)).await.map_err(io::Error::other);
-    Ok(read
+    let (files, _sample_name) = read
         .flatten()
-        .map_err(|error| Status::internal(format!("the model's files cannot be read: {error}")))?
-        .0)
+        .map_err(|error| Status::internal(format!("the model's files cannot be read: {error}")))?;
+    Ok(files)
 }

@@ -88,7 +88,8 @@ pub(super) async fn start(
         let command = (!joined).then(|| start::command(start.updates, resource, state));
         Ok((StartJobRunResponse { run: start.id, joined, warning }, command))
     };
-    let (response, _log_index) = change(node, &caller, &name, "", decide).await?;
+    let no_request_id = "";
+    let (response, _log_index) = change(node, &caller, &name, no_request_id, decide).await?;
     Ok(response)
 }
 
@@ -104,7 +105,8 @@ pub(super) async fn cancel(
             RunStage::Cancelled if known.run.is_cancelled_by_user() || !known.run.replaced_by.is_empty() => {
                 Ok((known.id, None))
             }
-            // The date of a run that has ended then no longer counts as missing.
+            // A run that has failed or was cancelled automatically can still be cancelled by a user. Its date then
+            // no longer counts as missing.
             RunStage::Waiting
             | RunStage::Planning
             | RunStage::Scoring
@@ -118,7 +120,8 @@ pub(super) async fn cancel(
             ))),
         }
     };
-    let (run, log_index) = change(node, &caller, &request.name, "", decide).await?;
+    let no_request_id = "";
+    let (run, log_index) = change(node, &caller, &request.name, no_request_id, decide).await?;
     Ok(SteerJobResponse { run, log_index })
 }
 
@@ -140,7 +143,8 @@ async fn change<T>(
     let key = resources::key(Job::NAME, name)?;
     let _guard = CHANGE_LOCK.lock().await;
     for _ in 0..ATTEMPTS_MAX {
-        let applied = lists::state(node.running()?, false, caller.timeout / 2).await?;
+        let allow_stale = false;
+        let applied = lists::state(node.running()?, allow_stale, caller.timeout / 2).await?;
         let job = resources::find(&applied.state, &key)?;
         resource_permissions::check_job(caller, job)?;
         if job.is_terminating {
@@ -148,7 +152,7 @@ async fn change<T>(
         }
         let (answer, command) = decide(job, &applied.state)?;
         let Some(command) = command else { return Ok((answer, applied.index.get())) };
-        // The log repeats its first response to a request id, so each further pass gets a new one.
+        // A repeated request id would get the first response again. `take` empties it, so each retry gets a new id.
         let write = AdminWrite::new(std::mem::take(&mut request_id), Command::Resource(command))?;
         let accepted = writes::submit(node, caller, write).await?;
         if accepted.changed {

@@ -70,7 +70,7 @@ pub(super) async fn models(
     let running = node.running()?;
     let applied = state(running, request.stale, caller.timeout).await?;
     let models = selected(&applied.state, &request.model, &caller.models)?;
-    // Only for a single model, because it asks all nodes.
+    // Checking that a rollback is compatible queries all nodes, so it is done only if the request names one model.
     let named = applied.state.models.get(&request.model).map(|model| &**model);
     let incompatible = rollback::incompatible_targets(running, &applied.state, named.as_slice()).await;
     let targets =
@@ -149,6 +149,7 @@ pub(super) async fn routes(
             .collect();
         return Ok(ListRoutesResponse { routes, applied_index: applied.index.get() });
     }
+    // This call only refuses an unknown or forbidden model name.
     selected(&applied.state, &request.model, &allowed_models)?;
     let mut routes = running
         .inference
@@ -160,7 +161,7 @@ pub(super) async fn routes(
         let model = applied.state.models.get(&wire.model);
         let route = applied.state.routes.get(&wire.model);
         if let Some((model, route)) = model.zip(route) {
-            // The routing table follows the log with a delay, so only the state makes this read linearizable.
+            // The routing table lags behind the Raft log, so these fields are taken from the up-to-date state.
             let RouteWire { epoch, weights, rules, shadows, fence, .. } = route_out::route(model, route);
             wire.epoch = epoch;
             wire.weights = weights;
@@ -189,7 +190,7 @@ pub(super) async fn nodes(
     Ok(ListNodesResponse { nodes, applied_index: applied.index.get() })
 }
 
-/// The leader also keeps the last reports of nodes that are gone.
+/// Adds the reported load and GPUs to each live node. Dead nodes are skipped, because their last reports are outdated.
 fn add_load(nodes: &mut [NodeWire], reports: &[NodeReport]) {
     for node in nodes.iter_mut().filter(|node| node.alive) {
         let report = reports.iter().find(|report| report.node_id == node.node_id);
@@ -210,7 +211,7 @@ fn add_load(nodes: &mut [NodeWire], reports: &[NodeReport]) {
                 disk_free: machine.disk_free,
                 gpu_utilization: machine.gpu_utilization,
                 gpu_memory: machine.gpu_memory,
-                requests_per_second: Some(per_second(report, |_| true)),
+                requests_per_second: Some(per_second(report, |_model_id| true)),
             }
         });
     }

@@ -32,10 +32,11 @@ pub(super) fn stream(
         wanted_level(&request.level)?;
         let running = node.running()?;
         let this = running.consensus.node_id();
+        let marks_end = false;
         let nodes = match (request.all_nodes, requested_peer(running, request.node_id)) {
             (true, _) => [vec![this], others(running)].concat(),
             (false, Some(other)) => vec![other],
-            (false, None) if models.are_all() => return send(this, &request, false, &sender).await,
+            (false, None) if models.are_all() => return send(this, &request, marks_end, &sender).await,
             (false, None) => vec![this],
         };
         send_merged(&node, &nodes, &request, &models, &sender).await
@@ -127,7 +128,7 @@ async fn send_merged(
     let is_visible = |line: &LogsResponse| {
         models.are_all() || !line.problem.is_empty() || !line.model.is_empty() && models.have(&line.model)
     };
-    // If lines will be filtered here, the nodes must send all of them, which 0 requests.
+    // If lines will be filtered here, the nodes must send all of them. `lines: 0` means no limit.
     let node_request =
         LogsRequest { lines: if models.are_all() { request.lines } else { 0 }, ..request.clone() };
     let opened =
@@ -136,9 +137,9 @@ async fn send_merged(
     let mut live_streams = Vec::new();
     for (node_id, opened) in nodes.iter().zip(opened) {
         match opened {
-            Ok((lines, further)) => {
+            Ok((lines, live_stream)) => {
                 buffered.push(lines);
-                live_streams.push(further);
+                live_streams.push(live_stream);
             }
             Err(status) if !request.all_nodes => return Err(status),
             Err(status) => buffered.push(vec![problem(*node_id, &status)]),
@@ -166,11 +167,12 @@ async fn open(
 ) -> Result<(Vec<LogsResponse>, Lines), Status> {
     let read = async {
         let running = node.running()?;
-        let described =
+        let line_or_problem =
             move |line: Result<LogsResponse, Status>| line.unwrap_or_else(|status| problem(node_id, &status));
+        let marks_end = true;
         let mut lines: Lines = match requested_peer(running, node_id.get()) {
-            None => Box::pin(own(node, request, true)?.map(described)),
-            Some(_) => Box::pin(client(running, node_id)?.logs(request).await?.into_inner().map(described)),
+            None => Box::pin(own(node, request, marks_end)?.map(line_or_problem)),
+            Some(_) => Box::pin(client(running, node_id)?.logs(request).await?.into_inner().map(line_or_problem)),
         };
         let mut buffered = Vec::new();
         while let Some(line) = lines.next().await {
@@ -182,8 +184,8 @@ async fn open(
         }
         Ok::<_, Status>((buffered, lines))
     };
-    let late = |_| Err(Status::unavailable(format!("no answer within {NODE_TIMEOUT:?}")));
-    tokio::time::timeout(NODE_TIMEOUT, read).await.unwrap_or_else(late)
+    let timeout_error = |_| Err(Status::unavailable(format!("no answer within {NODE_TIMEOUT:?}")));
+    tokio::time::timeout(NODE_TIMEOUT, read).await.unwrap_or_else(timeout_error)
 }
 
 fn problem(node_id: NodeId, status: &Status) -> LogsResponse {
@@ -194,10 +196,10 @@ fn problem(node_id: NodeId, status: &Status) -> LogsResponse {
 /// Sorts lines by time and keeps the newest `wanted`, or all if that is 0. Error reports come first.
 fn newest(mut lines: Vec<LogsResponse>, wanted: u32) -> Vec<LogsResponse> {
     lines.sort_by_key(|line| line.unix_us);
-    let problems = lines.partition_point(|line| !line.problem.is_empty());
+    let problem_count = lines.partition_point(|line| !line.problem.is_empty());
     if wanted > 0 {
-        let surplus = (lines.len() - problems).saturating_sub(wanted as usize);
-        lines.drain(problems..problems + surplus);
+        let surplus = (lines.len() - problem_count).saturating_sub(wanted as usize);
+        lines.drain(problem_count..problem_count + surplus);
     }
     lines
 }

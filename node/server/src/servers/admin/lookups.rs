@@ -21,7 +21,7 @@ use super::resources::{find, key};
 use super::{Caller, invalid, lists};
 use crate::servers::node::RunningNode;
 
-/// With values of bounded length, this keeps a response below gRPC's usual limit.
+/// Maximum number of fields in a response. Values are truncated too, so a response fits gRPC's usual size limit.
 const FIELDS_MAX: usize = 1_000;
 
 pub(super) async fn read(
@@ -29,7 +29,8 @@ pub(super) async fn read(
     caller: &Caller,
     ReadLookupRequest { name, id }: ReadLookupRequest,
 ) -> Result<ReadLookupResponse, Status> {
-    let state = lists::state(running, false, caller.timeout).await?.state;
+    let allow_stale = false;
+    let state = lists::state(running, allow_stale, caller.timeout).await?.state;
     find(&state, &key(Lookup::NAME, &name)?)?;
     if !caller.models.are_all()
         && !models_using(&state, &name).iter().any(|(model, _)| caller.models.have(model))
@@ -65,7 +66,7 @@ pub(super) async fn read(
     })
 }
 
-/// Refuses a checked document that would make requests fail. Documents of other kinds pass.
+/// Refuses a `Lookup` or `Inputs` document that would make requests fail. Documents of other kinds pass.
 pub(super) async fn check_put(
     running: &RunningNode,
     key: &ResourceKey,
@@ -77,7 +78,8 @@ pub(super) async fn check_put(
     match key.kind.as_str() {
         Lookup::NAME => {
             let lookup = spec::<Lookup>(document)?;
-            let state = lists::state(running, false, timeout).await?.state;
+            let allow_stale = false;
+            let state = lists::state(running, allow_stale, timeout).await?.state;
             let conflict =
                 |(model, inputs): (String, Inputs)| Some((inputs.conflict_with(name, &lookup)?, model));
             match models_using(&state, name).into_iter().find_map(conflict) {
@@ -89,8 +91,9 @@ pub(super) async fn check_put(
         }
         Inputs::NAME => {
             let inputs = spec::<Inputs>(document)?;
-            let state = lists::state(running, false, timeout).await?.state;
-            // A dry run has not written the lookups of the same manifests.
+            let allow_stale = false;
+            let state = lists::state(running, allow_stale, timeout).await?.state;
+            // The lookups may be declared in the same set of manifests, and a dry run has not stored them.
             if !is_dry_run {
                 require_lookups(&inputs, &state)?;
             }
@@ -113,7 +116,8 @@ pub(super) async fn check_delete(
     if key.kind.as_str() != Lookup::NAME {
         return Ok(());
     }
-    let state = lists::state(running, false, timeout).await?.state;
+    let allow_stale = false;
+    let state = lists::state(running, allow_stale, timeout).await?.state;
     let models: Vec<String> =
         models_using(&state, key.name.as_str()).into_iter().map(|(model, _)| model).collect();
     match models.first() {

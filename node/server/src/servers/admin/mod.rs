@@ -76,7 +76,7 @@ pub use quality::start_quality_monitor;
 pub(super) use recent_changes::ChangeCache;
 pub use rollouts::PeerRolloutService;
 
-/// Time for a check of all files, which reads them at reduced speed.
+/// Extra time for a deep `ClusterVerify`, which reads all files at a throttled rate.
 const DEEP_CHECK_MAX: Duration = Duration::from_secs(60 * 60);
 
 #[derive(Clone)]
@@ -138,7 +138,7 @@ impl AdminService {
 
 const TIMED_OUT: &str = "no answer within";
 
-/// Adds the setting to the error of a call that has run out of time while it received or loaded a model.
+/// Adds the advice to raise `load_timeout` to the error of a call that timed out while it received or loaded a model.
 fn name_load_timeout(status: Status) -> Status {
     if !status.message().starts_with(TIMED_OUT) {
         return status;
@@ -289,12 +289,14 @@ impl AdminService {
 
     async fn set_fence(&self, caller: Caller, request: SetFenceRequest) -> Result<WriteResponse> {
         let write = fences::set_fence(&request)?;
-        self.write_route(caller, write, false).await
+        let force = false;
+        self.write_route(caller, write, force).await
     }
 
     async fn configure_route(&self, caller: Caller, request: ConfigureRouteRequest) -> Result<WriteResponse> {
         let write = writes::configure_route(&request)?;
-        self.write_route(caller, write, false).await
+        let force = false;
+        self.write_route(caller, write, force).await
     }
 
     async fn set_placement(&self, caller: Caller, request: SetPlacementRequest) -> Result<WriteResponse> {
@@ -401,7 +403,7 @@ impl AdminService {
         caller: Caller,
         request: DecisionFactorsRequest,
     ) -> Result<DecisionFactorsResponse> {
-        // The inference log is read, and the version is loaded.
+        // The call reads the inference log and loads the version, so it gets more time.
         let timeout = self.node.settings.load_timeout;
         self.on_control(timeout, factors::for_decision(self.node.clone(), request, caller)).await
     }
@@ -487,7 +489,7 @@ impl AdminService {
     }
 
     async fn events(&self, caller: Caller, request: EventsRequest) -> Result<ResponseStream<EventRecord>> {
-        // Only a search backwards has a deadline, since a stream that follows has no end.
+        // The timeout limits the entire call only for a backward search, because a stream with `follow` never ends.
         events::stream(&self.node, request, caller.models, caller.timeout)
     }
 

@@ -1,5 +1,6 @@
 //! Checks that callers are ready for a version that takes different inputs than the one that serves them now.
 //! That current version is the *stable* one. *Drawn* requests are those whose version the traffic split chose.
+//! A *service* is an external model server behind a remote version. Its *contract* is its request and response shape.
 
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ impl<'a> CallerChanges<'a> {
         let is_looked_up = |name: &String| schema.field(name).is_some_and(|field| field.looked_up.is_some());
         let (looked_up, sent): (Vec<_>, Vec<_>) =
             newly_required(&stable.signature, &version.signature).into_iter().partition(is_looked_up);
-        // The callers of the stable version may be those of another service, or of none.
+        // The version's adapter converts requests that follow its contract. It helps the current callers only if the
+        // stable version's contract has the same inputs.
         let service =
             |version: &Version| schema.contract(version.ordinal).map(|contract| &contract.signature.inputs);
         let adapter =
@@ -70,7 +72,8 @@ impl<'a> CallerChanges<'a> {
         }
     }
 
-    /// Replaces the advice to change the callers, if they are those of a service. `option` names new inputs.
+    /// If the stable version is a service, returns the advice to adapt the model instead of the callers. `option` is
+    /// the name of the setting in which the user lists new inputs.
     pub(super) fn advice_for_service(&self, option: &str) -> Option<String> {
         let inputs = |version: &Version| {
             listed(&Vec::from_iter(
@@ -209,6 +212,7 @@ impl<'a> Plan<'a> {
         Some(Self { name, model, stable, versions, new_inputs: &spec.new_inputs, is_start: true })
     }
 
+    /// Checks that `newInputs` lists every input that callers must add and, when a rollout starts, only new inputs.
     fn check_names(&self, changes: &[CallerChanges<'_>]) -> Result<(), String> {
         let stable = &self.stable.label;
         for change in changes {
@@ -266,7 +270,7 @@ pub(super) async fn check_deletion(
         return Ok(());
     }
     let recent = recent_fields::gather(running, model.name.as_str(), caller.timeout).await?;
-    // Otherwise the recent requests are from before a switch to a version that needs other ones.
+    // If recent requests lack an input that the route requires, they predate a switch of versions and are ignored.
     let fit_the_route = required.iter().all(|name| recent.routed_without(name) == 0);
     match lost.iter().find(|name| fit_the_route && recent.routed_with(name) > 0) {
         None => Ok(()),

@@ -74,8 +74,8 @@ pub(super) fn requested_peer(running: &RunningNode, node_id: u64) -> Option<Node
     (node_id != 0 && named != running.consensus.node_id()).then_some(named)
 }
 
-/// Returns the responses of all nodes. `own` is the response of this node. `query` gets another node's
-/// response within half of the caller's time.
+/// Returns the responses of all nodes. `own` is the response of this node. `query` calls another node, and gets
+/// at most half of `timeout`. Also returns the nodes that have not responded.
 pub(super) async fn query_all<T, F>(
     running: &RunningNode,
     timeout: Duration,
@@ -240,6 +240,7 @@ impl PeerAdminService {
         &self,
         request: Request<LogsRequest>,
     ) -> Result<Response<ResponseStream<LogsResponse>>, Status> {
-        logs::own(&self.node, request.into_inner(), true).map(Response::new)
+        let marks_end = true;
+        logs::own(&self.node, request.into_inner(), marks_end).map(Response::new)
     }
 }

@@ -1,5 +1,5 @@
-//! Lists the current problems of the whole cluster. The sources are the log, the live members, and what all
-//! nodes counted in the last minute.
+//! Lists the current problems of the whole cluster. The sources are the replicated state, the live members, and what
+//! all nodes counted in the last minute.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ struct Survey {
     has_quorum: bool,
 }
 
-/// With `only`, findings about objects other than this model may be missing or wrong.
+/// Collects the problems and totals. If `only` names a model, findings about other objects may be missing or wrong.
 async fn survey(
     running: &RunningNode,
     only: Option<&str>,
@@ -93,7 +93,7 @@ async fn survey(
     };
     let mut reports = reports_for(running, only, timeout).await;
     let mut findings = evaluate(reports.as_ref().map_or(&[], |reports| reports));
-    // The advice on rejected requests depends on the load of all models.
+    // The advice on rejected requests depends on the load of all models, so it needs the reports on all of them.
     let is_rejection = |it: &Problem| Signal::TurnedAwayRatio.former_name() == Some(&it.finding.signal);
     if only.is_some() && findings.iter().any(is_rejection) {
         reports = reports_for(running, None, timeout).await;
@@ -200,7 +200,8 @@ pub(super) async fn signals(
     Caller { timeout, models, .. }: Caller,
 ) -> Result<SignalsResponse, Status> {
     let running = node.running()?;
-    let state = lists::state(running, false, timeout / 2).await?.state;
+    let allow_stale = false;
+    let state = lists::state(running, allow_stale, timeout / 2).await?.state;
     let only = request.about.strip_prefix("model/").and_then(|name| state.models.get(name)).map(|it| &**it);
     let reports = reports_for(running, only, LEADER_TIMEOUT.min(timeout / 2)).await;
     let reports = reports.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -227,8 +228,8 @@ pub(super) fn live(running: &RunningNode) -> BTreeSet<NodeId> {
     running.peers.health().borrow().in_contact()
 }
 
-/// Passes everything that alerts evaluate, as this node and the leader know it, to a function. A caller whose
-/// token is for some models gets nothing about others.
+/// Builds the context in which alerts are evaluated, from what this node and the leader know, and calls `evaluate`
+/// with it. The context is restricted to the objects that a token for `models` may see.
 pub(super) fn with_context<T>(
     running: &RunningNode,
     state: &State,

@@ -1,7 +1,7 @@
 //! `PushVersion` receives a model file in chunks, writes it to a temporary file and hashes it. If the caller may
 //! push a model of its kind, its engine reads it, a majority of nodes stores it, and only then the version is
 //! registered. If a step fails, nothing is left behind. If a failed version has the same label, it is deleted
-//! first, because the log refuses a label that is in use.
+//! first, because the state machine refuses a label that is in use.
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
@@ -85,7 +85,7 @@ pub(super) async fn push(
     let Inspection { signature, notice, process_bytes, native_bytes, packages, is_remote, contract, classes } =
         inspect(&node, &caller, Some(announced.model.as_str()), file, settings, |_| Ok(())).await?;
     let state = running.consensus.applied().state;
-    // Below this feature level, the nodes rank without knowing the classes.
+    // Below this feature level, output classes are not stored, so the ranking check must not rely on them.
     let classes = if state.cluster.feature_level >= CLASSES_SINCE {
         output_classes::entries_to_store(&classes)
     } else {
@@ -149,7 +149,7 @@ async fn store_origin(
     Some(format!("the version's origin was not stored: {refused}"))
 }
 
-/// If this fails, the leader stores the classes that the nodes report.
+/// Records a version's output classes. A failure is only logged, since the leader later stores those that nodes report.
 async fn store_classes(
     running: &RunningNode,
     caller: &Caller,
@@ -178,14 +178,15 @@ async fn store_size(
     process_bytes: Option<u64>,
     native_bytes: Option<u64>,
 ) -> Option<String> {
-    // A model of ONNX Runtime counts with the size of its files.
+    // An ONNX Runtime model has neither measurement. Placement then uses the size of its files.
     process_bytes.or(native_bytes)?;
     let model = pushed.model.parse().ok()?;
     let ordinal = Ordinal::new(pushed.ordinal);
-    // With `SetMemory`, nodes may refuse a version for its size. That must not begin because a push was repeated.
-    let is_binding =
+    // Unlike `SetSize`, `SetMemory` lets nodes refuse to load a version that is too large. Repeating the push of an
+    // existing version must not have that effect.
+    let enforces_memory =
         pushed.changed && running.consensus.applied().state.cluster.feature_level >= MEMORY_RANKS_SINCE;
-    let command = Command::Model(if is_binding {
+    let command = Command::Model(if enforces_memory {
         let process_bytes = process_bytes.unwrap_or(0);
         let shared_bytes = native_bytes.unwrap_or(0);
         ModelCommand::SetMemory { model, ordinal, process_bytes, shared_bytes }
@@ -214,7 +215,7 @@ pub(super) fn lack_of_memory(
 }
 
 /// Deletes the failed version that has the label of the new one, and returns a notice about it. If a route
-/// names the failed version, it stays, and the log refuses the new one.
+/// names the failed version, it stays, and registering the new one fails.
 async fn replace_failed(
     running: &RunningNode,
     caller: &Caller,
@@ -308,7 +309,7 @@ pub(super) async fn inspect(
 ) -> Result<Inspection, Status> {
     let running = node.running()?;
     let artifacts = running.artifacts.clone();
-    // The cluster's own level follows a moment after a node has started.
+    // Use the feature level that all members support, because the cluster's level lags briefly after a node starts.
     let lowest_level = |state: &State| state.members.iter().map(|member| member.max_feature_level).min();
     let supported_level = lowest_level(&running.consensus.applied().state).unwrap_or_default();
     let onnx = node.onnx.clone().for_cluster_at(supported_level).for_model(model);
@@ -328,8 +329,8 @@ pub(super) async fn inspect(
     }
 }
 
-/// While some nodes cannot store the names of columns, those of the model's file are left out, and `--columns` is refused.
-/// The list of packages is left out in the same way.
+/// Removes what the cluster cannot store at the `current` feature level: the list of packages, and the column names
+/// from the model's file. Fails if the level is too low for `--columns` or for the number of inputs.
 fn restrict_to_level(current: FeatureLevel, mut inspection: Inspection) -> Result<Inspection, Status> {
     inspection.packages.take_if(|_| current < PACKAGES_SINCE);
     let is_wide = inspection.signature.by_column().inputs.len() > TENSORS_MAX;

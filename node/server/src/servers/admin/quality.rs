@@ -37,18 +37,18 @@ const NO_LABELS: &str = "No prediction has a label yet. Send labels with `cluste
 
 /// Starts the tasks that measure for alerts and for gates while this node leads.
 pub fn start_quality_monitor(node: &Arc<Node>, running: &RunningNode) {
-    let measuring = Arc::clone(node);
+    let monitor_node = Arc::clone(node);
     let measure = move |model: String, window: Duration| {
-        let node = Arc::clone(&measuring);
+        let node = Arc::clone(&monitor_node);
         async move { measure_window(&node, model, window).await }.boxed()
     };
     let monitor =
         QualityMonitor::new(running.consensus.clone(), node.settings.record_interval, Box::new(measure));
     running.resources.start_quality_monitor(Arc::new(monitor), running.inference.reports());
     // The task belongs to the node, and must not keep it alive.
-    let comparing = Arc::downgrade(node);
+    let weak_node = Arc::downgrade(node);
     let compare = move |request| {
-        let node = comparing.upgrade().ok_or_else(|| "this node is stopping".to_owned());
+        let node = weak_node.upgrade().ok_or_else(|| "this node is stopping".to_owned());
         async move { measure_in_time(&*node?, request, Confidence::Report).await }.boxed()
     };
     running.rollouts.watch_quality(Arc::new(compare), node.settings.record_interval);
@@ -101,7 +101,7 @@ pub(super) async fn measure_for_test(
     Ok(())
 }
 
-/// Measures for a user.
+/// Answers a user's `Quality` call, with default settings if they apply to the model.
 pub(super) async fn report(node: &Node, request: QualityRequest) -> Result<QualityResponse, Status> {
     let state = recent_state(node.running()?).await;
     let Some(default) = Quality::default_for_report(&state, &request.model) else {
@@ -199,7 +199,7 @@ fn locations(node: &Node) -> Vec<String> {
     node.settings.job_locations.iter().cloned().chain(databases).collect()
 }
 
-/// Includes documents that were applied a moment ago. Without a quorum, the local state is used.
+/// Reads the state linearizably, so that it has the newest documents. Without a quorum, returns the local state.
 async fn recent_state(running: &RunningNode) -> Arc<State> {
     let applied = running.consensus.linearize(CATCH_UP_TIMEOUT).await;
     applied.map_or_else(|_| running.consensus.applied().state, |applied| applied.state)

@@ -21,17 +21,17 @@ use crate::servers::node::RunningNode;
 const CAUSE_WINDOW: Duration = Duration::from_mins(10);
 /// Start times have a resolution of one second.
 const START_TIME_RESOLUTION: Duration = Duration::from_secs(1);
-/// Number of files that are searched for one change.
+/// Maximum number of history files that are searched for one change.
 const FILES_MAX: usize = 2;
 /// Time budget of one overview for finding changes. The next overview finds the remaining ones.
 const SEARCH_MAX: Duration = Duration::from_secs(1);
-const KNOWN_MAX: usize = 1_000;
+const CACHE_ENTRIES_MAX: usize = 1_000;
 
 /// Search results by object and problem start. The history is immutable, so they never become stale.
 #[derive(Default)]
 pub(in crate::servers) struct ChangeCache(Mutex<HashMap<(String, u64), Option<Change>>>);
 
-/// Adds the preceding change to each finding, and the start of the wait to waiting rollouts.
+/// Adds to each finding the change that preceded it. A held rollout's finding also gets the time when the hold started.
 pub(super) async fn add(
     cache: &ChangeCache,
     running: &RunningNode,
@@ -54,7 +54,7 @@ pub(super) async fn add(
             None => match change_before(running, state, &key.0, since).await {
                 Ok(change) => {
                     let mut cache = cache.0.lock();
-                    if cache.len() >= KNOWN_MAX {
+                    if cache.len() >= CACHE_ENTRIES_MAX {
                         cache.clear();
                     }
                     cache.insert(key, change.clone());
@@ -73,7 +73,7 @@ pub(super) async fn add(
 
 /// Returns the time of the entry that last changed a rollout.
 async fn held_since(running: &RunningNode, state: &State, rollout: &str) -> Option<u64> {
-    // No log entry records when a running rollout started to wait for a user.
+    // No Raft log entry records when a running rollout started to wait for a user.
     let revision =
         state.rollouts.get(rollout).filter(|rollout| rollout.phase != RolloutPhase::Running)?.revision;
     let records = page(running, EventFilter::Audit, revision.get(), 1, Duration::ZERO).await.ok()?.records;
@@ -102,13 +102,13 @@ async fn change_before(
     let mut next = Some(index_after(running, WallTime::from_unix_micros(times.end)).await?);
     for _ in 0..FILES_MAX {
         let Some(before) = next else { break };
-        let past = Arc::clone(state);
+        let filter_state = Arc::clone(state);
         let changed_object = changed_object.to_owned();
         let times = times.clone();
         let is_wanted = move |record: &HistoryRecord| {
             times.contains(&record.wall_time.as_unix_micros())
                 && is_change(&record.event)
-                && about(&record.event, &past).contains(&changed_object)
+                && about(&record.event, &filter_state).contains(&changed_object)
         };
         let older = page_back(running, LogIndex::default()..before, 1, Duration::ZERO, is_wanted).await?;
         let newest = older.records.get(..1).unwrap_or_default();
@@ -123,7 +123,7 @@ async fn change_before(
     Ok(None)
 }
 
-/// Whether the event may be a cause. Status updates of controllers are effects.
+/// Whether the event may have caused a problem. Status updates, holds and pauses count as effects of problems.
 fn is_change(event: &Event) -> bool {
     !matches!(
         event,

@@ -31,7 +31,7 @@ const NAMED_MAX: usize = 5;
 /// Raft's status follows a change of the voters within this time.
 const VOTERS_KNOWN_WITHIN: Duration = Duration::from_secs(1);
 
-/// The data that only a member may have.
+/// The data of which the member that is being removed may have the only copy.
 #[derive(Debug, Clone, Default)]
 struct UnreplicatedData {
     log: LogHoldings,
@@ -56,7 +56,7 @@ pub(super) async fn remove(
         caller.models.check("")?;
     }
     if !node.removals.has(key) {
-        // A node must not stop serving for a removal that will be refused.
+        // Validate a new removal first, because the handover makes the member stop serving.
         let applied = node.running()?.consensus.linearize(caller.timeout * 9 / 10).await;
         let state = applied.map_err(|error| read_status(&error))?.state;
         let needed = HANDOVER_SINCE;
@@ -120,11 +120,11 @@ async fn execute_removal(
     }
     if !matches!(handed_over, Some(Ok(()))) {
         let health = running.peers.health().borrow().clone();
-        let lacked =
+        let missing_digests =
             copies.files_missing_from(&staying(&state, &health, running.consensus.node_id(), member)).await;
         let versions =
             state.models.iter().flat_map(|model| model.versions.values().map(move |it| (model, it)));
-        let lacking = versions.filter(|(_, version)| lacked.contains(&version.digest));
+        let lacking = versions.filter(|(_, version)| missing_digests.contains(&version.digest));
         unreplicated.versions =
             lacking.map(|(model, version)| format!("{} {}", model.name, version.label)).collect();
     }
@@ -139,7 +139,7 @@ async fn execute_removal(
             format!("{notice}. To keep the data, {remedy} and repeat the command{REMOVAL_WITHOUT_FLAG}");
         return Err(marked(Status::failed_precondition(text), REMOVAL_LOSES_DATA));
     }
-    // The node ends with its removal, and no other node could then be given a vote.
+    // A removed node shuts down. If it were the only Raft voter, no node would be left to promote another one.
     let mut status = running.consensus.watch_status();
     let has_other_voter = async { status.wait_for(|status| status.voters != [member]).await.is_ok() };
     if !tokio::time::timeout(VOTERS_KNOWN_WITHIN, has_other_voter).await.unwrap_or(false) {
@@ -172,16 +172,18 @@ async fn hand_over(node: &Arc<Node>, member: NodeId, if_safe: bool) -> Option<Re
     if !is_reachable || running.consensus.applied().state.cluster.feature_level < HANDOVER_SINCE {
         return None;
     }
-    let prepared = send_request(node, running, member, false).await?;
+    let is_final = false;
+    let prepared = run_handover_phase(node, running, member, is_final).await?;
     if prepared.is_err() && if_safe {
         return Some(prepared);
     }
-    Some(prepared.and(send_request(node, running, member, true).await?))
+    let is_final = true;
+    Some(prepared.and(run_handover_phase(node, running, member, is_final).await?))
 }
 
 /// Runs one phase of the handover on the member: it first copies its data while serving, and stops serving in the
 /// final phase. `None` if it is unreachable.
-async fn send_request(
+async fn run_handover_phase(
     node: &Arc<Node>,
     running: &RunningNode,
     member: NodeId,
@@ -199,6 +201,7 @@ async fn send_request(
     }
 }
 
+/// Whether the member has rows in its inference log that were not handed over, or whose required copy is outdated.
 fn loses_rows(log: &LogHoldings) -> bool {
     let is_safe = log.handed_over.is_some() && (!log.needs_copy || log.newest_copy >= log.handed_over);
     !log.models.is_empty() && !is_safe

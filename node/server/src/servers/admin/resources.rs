@@ -43,7 +43,8 @@ use crate::servers::security;
 
 const PAGE_LENGTH: usize = 500;
 const PAGE_BYTES: usize = 4 << 20;
-/// After this time, all healthy nodes have counted a time window that no declared alert evaluates.
+/// Testing an alert may need metrics over a time window that no declared alert uses. All healthy nodes report such a
+/// new window within this time.
 const COUNTED_WITHIN: Duration = Duration::from_secs(10);
 /// Number of events that are read at a time, and of changes that wait for a slow client.
 const EVENTS_PAGE: usize = 256;
@@ -175,7 +176,8 @@ impl AdminService {
         let name = request.name;
         self.on_control(timeout, async move {
             let running = node.running()?;
-            let applied = lists::state(running, false, timeout).await?;
+            let allow_stale = false;
+            let applied = lists::state(running, allow_stale, timeout).await?;
             find(&applied.state, &key("Contact", &name)?)?;
             let result = running.resources.dispatcher.test(&name).await;
             let problem = result.err().map(|error| error.to_string()).unwrap_or_default();
@@ -198,7 +200,8 @@ impl AdminService {
             let Document { text, .. } = Document::read(json(&document)?, KINDS).map_err(invalid)?;
             let condition = alerts::condition_of(&text).map_err(invalid)?;
             let running = node.running()?;
-            let state = lists::state(running, false, timeout / 2).await?.state;
+            let allow_stale = false;
+            let state = lists::state(running, allow_stale, timeout / 2).await?.state;
             let within = COUNTED_WITHIN.min(timeout / 2);
             let reports = running.inference.reports().fetch_with_windows(&condition.windows(), within).await;
             let mut reports = reports.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -276,7 +279,7 @@ async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> R
         remotes::check_stream(&running.consensus.applied().state, &text)?;
     }
     lookups::check_put(running, &key, &text, request.dry_run, caller.timeout / 2).await?;
-    // Called after this node has caught up, so that it knows a model that was pushed a moment ago.
+    // The notice is computed later, when this node has caught up and knows even a model that was just pushed.
     let notice = || notices::on_apply(&key, &text, &running.consensus.applied().state).unwrap_or_default();
     let put = ResourceCommand::Put { key: key.clone(), document: Arc::clone(&text), needs, expected };
     let command = Command::Resource(put);
@@ -327,13 +330,14 @@ fn json(document: &str) -> Result<serde_json::Value, Status> {
         .map_err(|error| Status::invalid_argument(format!("the document is not JSON: {error}")))
 }
 
-/// Returns the events that the command would cause now. Refuses what a proposal would.
+/// Returns the events that the command would cause now. Fails if proposing the command would be refused.
 async fn would_cause(node: &Node, caller: &Caller, command: &Command) -> Result<Vec<Event>> {
     let running = node.running()?;
     let timeout = caller.timeout / 2;
     let readable = running.consensus.require_feature_level(command, timeout).await;
     readable.map_err(|error| propose_status(&error))?;
-    let state = lists::state(running, false, timeout).await?.state;
+    let allow_stale = false;
+    let state = lists::state(running, allow_stale, timeout).await?.state;
     let context = EntryContext {
         log_index: LogIndex::default(),
         log_time: state.cluster.log_time,
@@ -415,7 +419,7 @@ fn visible_resource(declared: &Declared, view: &ResourceView<'_>) -> Resource {
     }
 }
 
-/// Leaves out a controller's internal details.
+/// Returns a resource's details, except its controller's internal ones, whose names start with a dot.
 fn details(declared: &Declared) -> Vec<ResourceDetail> {
     let visible = |(about, detail): (&Arc<str>, &Detail)| ResourceDetail {
         about: about.to_string(),
@@ -466,7 +470,7 @@ async fn send_changes(
     }
 }
 
-/// Searches file by file, like `events`, back to the index that the client has seen.
+/// Sends the newest changes first. Reads one history file at a time, back to `request.after_index`.
 async fn send_newest(
     node: &Node,
     request: &WatchResourcesRequest,

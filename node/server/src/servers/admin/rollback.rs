@@ -18,9 +18,9 @@ use super::{recent_fields, signature_compatibility};
 use crate::servers::node::RunningNode;
 
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Each node gets half of this time to respond.
+/// Timeout for fetching the counts of recent requests. Each node gets half of this time to respond.
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// A few stray requests must not block a rollback.
+/// Percentage of recent requests that a rollback may break, so that a few stray requests do not block it.
 const INVALID_PERCENT_MAX: u64 = 1;
 /// Maximum number of models whose recent requests one call fetches from all nodes.
 const MODELS_REQUESTED_MAX: usize = 16;
@@ -56,7 +56,8 @@ pub(super) fn target_id(state: &State, model: &Model) -> Option<VersionId> {
     Some(VersionId { model_id: model.id, ordinal: state.rollback_target(model)?.ordinal })
 }
 
-/// `None` unless the version is older than the one with the most traffic, gets no traffic, and needs other requests.
+/// Returns what callers would have to change in their requests after a rollback to this version. `None` if they need
+/// no change, or if the version has traffic or is not older than the one with the most traffic.
 fn changes_for<'a>(state: &State, model: &'a Model, ordinal: Ordinal) -> Option<CallerChanges<'a>> {
     let route = state.routes.get(model.name.as_str())?;
     let live = signature_compatibility::live(model, route)?;
@@ -70,7 +71,7 @@ fn changes_for<'a>(state: &State, model: &'a Model, ordinal: Ordinal) -> Option<
 
 #[derive(Default)]
 pub(super) struct CallerCheck {
-    /// Describes the requests that would fail, unless there are too few.
+    /// Describes the requests that would fail, if they exceed `INVALID_PERCENT_MAX`.
     pub(super) obstacle: Option<String>,
     /// Names the nodes whose requests were not counted.
     pub(super) warning: Option<String>,

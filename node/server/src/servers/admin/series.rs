@@ -30,7 +30,7 @@ const DEFAULT_SPAN_S: u64 = 3_600;
 const DEFAULT_POINTS: u64 = 120;
 /// Maximum part of the caller's timeout that is spent on requests to other nodes.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Versions that have lines of their own, those with the most requests.
+/// Maximum number of versions that get their own lines in a plot. Those with the most requests are chosen.
 const VERSIONS_MAX: usize = 10;
 
 const REQUEST_SIGNALS: [Signal; 5] = [
@@ -157,7 +157,8 @@ pub(super) fn per_second(requests: u64, bucket: &HistoryBucket) -> f64 {
     requests as f64 * 1e3 / bucket.seen_ms.max(1_000) as f64
 }
 
-/// Lines for all versions together, then for each of the busiest. Deleted ones have no label.
+/// Returns the lines for all versions together, then those of each of the busiest versions. A deleted version, for
+/// which `label` returns `None`, gets no lines of its own.
 fn for_model(
     steps: &PlotSteps,
     nodes: &[Vec<HistoryBucket>],
@@ -182,6 +183,7 @@ fn for_model(
     let mut lines = for_requests("", overall.iter().map(Option::as_ref));
     for (ordinal, counted) in &busiest {
         let Some(label) = label(*ordinal) else { continue };
+        // A step for which no node has data is a gap in the version's lines too, and not a zero.
         let known = overall.iter().zip(counted).map(|(overall, counted)| overall.as_ref().map(|_| counted));
         lines.extend(for_requests(&label, known));
     }
@@ -197,7 +199,7 @@ fn for_requests<'a>(version: &str, steps: impl Iterator<Item = Option<&'a StepCo
     REQUEST_SIGNALS.into_iter().map(to_line).collect()
 }
 
-/// GPU series exist only for nodes with GPUs.
+/// Returns the lines of a node's resource usage and request rate. GPU lines without data are left out.
 fn for_node(steps: &PlotSteps, nodes: &[Vec<HistoryBucket>]) -> Vec<Line> {
     let mut buckets: Vec<Option<&HistoryBucket>> = vec![None; steps.count];
     indexed_buckets(steps, nodes).for_each(|(index, bucket)| buckets[index] = Some(bucket));

@@ -47,7 +47,7 @@ pub(super) async fn check(
             let live = route.and_then(|route| live(known, route));
             if !force && weighted_versions.len() > 1 {
                 require_compatible(&weighted_versions, level)?;
-                // Until now, only the inputs that the versions share were compared.
+                // The check above compares only the inputs that the versions share. Callers must send the others too.
                 if let Some((route, live)) = route.zip(live)
                     && state.cluster.feature_level >= NEW_INPUTS_SINCE
                 {
@@ -66,7 +66,7 @@ pub(super) async fn check(
                 .iter()
                 .map(|version| cutover::warning(running, &state, known, live?, version))
                 .fold(change, joined);
-            // This refuses nothing, so that no rollback is blocked.
+            // Effects on consumers of the model's outputs cause only a warning, so that no rollback is blocked.
             let consumer_notice = live.and_then(|live| {
                 consumers::find(running, &state, known, live, &weighted_versions).into_notice()
             });
@@ -105,8 +105,8 @@ pub(super) async fn check(
     }
 }
 
-/// Refuses a split between versions with different inputs unless the recent requests suit all of them. Nothing
-/// names the new inputs here, so a model without recent requests is refused too.
+/// Refuses a split between versions with different inputs unless the recent requests suit all of them. Unlike a
+/// rollout, a route does not declare new inputs, so they are also refused if there are no recent requests.
 async fn require_ready_callers(
     running: &RunningNode,
     state: &State,
@@ -114,9 +114,9 @@ async fn require_ready_callers(
     versions: &[&Version],
     timeout: Duration,
 ) -> Result<(), Status> {
-    // These versions could share traffic without any change to callers.
     let is_reordered = |version: &&Version| live.signature.reordered_matrix(&version.signature).is_some();
-    // The first feature level accepts no change that callers would notice.
+    // The rules of the first feature level are the strictest. Versions that pass them and keep the order of their
+    // columns can share traffic without any change to callers.
     if require_compatible(versions, FeatureLevel::default()).is_ok() && !versions.iter().any(is_reordered) {
         return Ok(());
     }
@@ -169,7 +169,7 @@ pub(super) fn with_rollout_warning(
             differences(old, new)
         )
     });
-    // Only recent requests can show that a caller sends the matrix.
+    // A caller may send the matrix even if no recent request did, so a change of its columns always gets a warning.
     let other_order = pair.and_then(|(old, new)| old.reordered_matrix(new)).map(|matrix| {
         format!(
             "the matrix '{matrix}' gets other columns or another order; a caller that sends it, and not \
@@ -298,8 +298,8 @@ pub(super) fn at(path: &str, status: &Status) -> Status {
     Status::new(status.code(), format!("{path}: {}", status.message()))
 }
 
-/// Refuses a rollout between versions with different signatures. The log refuses it too, but cannot describe
-/// the difference.
+/// Refuses a rollout between versions with different signatures. The state machine refuses it too, but cannot
+/// describe the difference.
 pub(super) fn require_successor(
     stable: &Version,
     candidate: &Version,

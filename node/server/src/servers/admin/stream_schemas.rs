@@ -31,6 +31,7 @@ use crate::servers::Node;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of streams that are checked. Each has a process, and all run at the same time.
 const STREAMS_MAX: usize = 16;
+/// A *trial* is a prediction on a dummy row, which reveals the shapes and classes of a version's outputs.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const TRIAL_ELEMENTS_MAX: usize = 1 << 20;
 
@@ -135,7 +136,7 @@ pub(super) fn versions_to_check<'a>(
     (versions.len() > 1).then_some((model, versions))
 }
 
-/// Only the nodes that may run a stream have its properties, so the check runs on one of them.
+/// Only the nodes that may run a stream have its Kafka client properties, so the check runs on one of them.
 async fn check_on_any_node(node: &Node, request: CheckStreamSchemasRequest) -> CheckStreamSchemasResponse {
     let mut reason = match check_here(node, &request).await {
         Ok(checked) => return checked,
@@ -158,7 +159,7 @@ async fn check_on_any_node(node: &Node, request: CheckStreamSchemasRequest) -> C
     CheckStreamSchemasResponse { warnings, ..CheckStreamSchemasResponse::default() }
 }
 
-/// Fails if this node may not run the stream.
+/// Checks a stream's output schemas in a worker process on this node. Fails if this node may not run the stream.
 pub(super) async fn check_here(
     node: &Node,
     request: &CheckStreamSchemasRequest,
@@ -249,7 +250,7 @@ async fn trial(node: &Node, model: &Model, version: &Version) -> Option<ModelInf
     let context = RequestContext {
         deadline: Some(Instant::now() + TRIAL_TIMEOUT),
         quiet: true,
-        // This group is never committed, so the request is not counted.
+        // Requests in a group are counted only when the group is committed, and this one never is.
         group: Some(Uuid::now_v7().to_string().into()),
         is_self_test: true,
         ..RequestContext::new(Principal::node(running.consensus.node_id()))

@@ -41,6 +41,7 @@ pub(super) async fn propose(
     }
     let running = node.running()?;
     let mut state = current_state(running, caller).await;
+    // A retry of a request that was already decided needs no checks, because it gets the first response.
     if state.requests.response_to(write.request_id).is_some() {
         return Ok(answer(&submit(node, caller, write).await?));
     }
@@ -56,8 +57,8 @@ pub(super) async fn propose(
     Ok(WriteResponse { notice: warning.unwrap_or_default(), ..answer(&accepted) })
 }
 
-/// Requests the versions that gain traffic, and loops until one of three outcomes: all are loaded, and the command is
-/// submitted; one cannot be loaded, and it is refused; or they fit only instead of the live version (see `in_place`).
+/// Asks the nodes to load the versions that gain traffic, and submits the command once all are loaded. Refuses it if
+/// one cannot be loaded. If they fit into memory only after the live version is unloaded, `in_place` takes over.
 async fn submit_when_loaded(
     node: &Arc<Node>,
     caller: &Caller,
@@ -73,7 +74,7 @@ async fn submit_when_loaded(
     let mut tried = BTreeSet::new();
     loop {
         let change = if write.allows_unavailable { None } else { change_by(&state, &write.command) };
-        // The log gives the reason for a command that it rejects.
+        // Without a change there is nothing to wait for. An invalid command is submitted too, to get its rejection.
         let Some((model, change)) = change else {
             return submit(node, caller, write).await;
         };
@@ -107,7 +108,7 @@ async fn submit_when_loaded(
         if verdicts.is_empty() || is_unprotected {
             return submit(node, caller, write).await;
         }
-        // An old failure is not conclusive, so the nodes try once more.
+        // A version that failed to load before this call may load now, so each version gets one new attempt.
         let may_still_load = |(ordinal, verdict): &(&Ordinal, &Availability)| {
             !tried.contains(*ordinal) || **verdict == Availability::Loadable
         };
@@ -198,6 +199,7 @@ async fn in_place(
         let placement = PlacementView::new(&state, &live, &view);
         let verdicts =
             awaited.iter().map(|ordinal| (*ordinal, placement.availability(&model, *ordinal, &[])));
+        // Picks a version that is not loaded, preferably one that has definitely failed.
         failure = verdicts
             .filter(|(_, verdict)| *verdict != Availability::Loaded)
             .max_by_key(|(_, it)| matches!(it, Availability::Lost(_)));
@@ -274,13 +276,13 @@ async fn wait_for_attempts(
     }
 }
 
-fn has_failed_again(at_first: &ReadinessView, now: &ReadinessView, node: NodeId, id: VersionId) -> bool {
+fn has_failed_again(initial_view: &ReadinessView, now: &ReadinessView, node: NodeId, id: VersionId) -> bool {
     let attempt = |view: &ReadinessView| Some(view.node(node)?.failed.get(&id)?.attempt);
     // An older node does not number its attempts.
-    attempt(now).is_some_and(|last| last == 0 || Some(last) != attempt(at_first))
+    attempt(now).is_some_and(|last| last == 0 || Some(last) != attempt(initial_view))
 }
 
-/// Without a quorum this node's own state is used, and the proposal explains why it fails.
+/// Reads the state linearizably. Without a quorum, returns the local state; the later proposal then reports the error.
 async fn current_state(running: &RunningNode, caller: &Caller) -> Arc<State> {
     if running.consensus.status().has_quorum
         && let Ok(applied) = running.consensus.linearize(caller.timeout / 2).await
@@ -290,7 +292,7 @@ async fn current_state(running: &RunningNode, caller: &Caller) -> Arc<State> {
     running.consensus.applied().state
 }
 
-/// `None` if the command is rejected, or gives no version traffic.
+/// Returns how the command would shift a model's traffic. `None` if it would be rejected, or no version gains traffic.
 fn change_by(state: &State, command: &Command) -> Option<(Arc<Model>, TrafficChange)> {
     let after = state.after(command).ok()?;
     after.models_changed_since(state).into_iter().find_map(|name| {
@@ -312,7 +314,7 @@ fn expect_epoch(command: &mut Command, seen: &State) {
     }
 }
 
-/// Returns the retired version for which the log would reject the command.
+/// Returns the retired version because of which the state machine would reject the command.
 fn blocking_retired_version(state: &State, command: &Command) -> Option<(ModelName, Ordinal)> {
     let Err(Rejection::VersionNotReady { model, label }) = state.after(command) else { return None };
     let version = state.models.get(model.as_str())?.version(&VersionRef::Label(label))?;

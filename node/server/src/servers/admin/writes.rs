@@ -54,7 +54,7 @@ impl AdminService {
         force: bool,
     ) -> Result<WriteResponse, Status> {
         let node = self.node.clone();
-        // Deciding the write and bringing it into force may each take the caller's time.
+        // After the write is committed, waiting for all nodes to use the route may take another `caller.timeout`.
         let timeout = self.write_timeout(&caller) + caller.timeout;
         let call = async move { write_route(&node, &caller, write, force).await };
         self.on_control(timeout, call).await
@@ -70,7 +70,7 @@ impl AdminService {
 pub(super) async fn submit(node: &Node, caller: &Caller, write: AdminWrite) -> Result<Accepted, Status> {
     let AdminWrite { request_id, command, .. } = write;
     let consensus = &node.running()?.consensus;
-    // `resource_permissions.rs` has compared the models of resources.
+    // Checks that the caller's token covers the model. For resources, `resource_permissions.rs` has done so already.
     if !caller.models.are_all() && !matches!(command, Command::Resource(_)) {
         let state = &consensus.applied().state;
         caller.models.check(model_of(&command, state)?)?;
@@ -160,7 +160,7 @@ fn weights_of(sent: &[WeightedVersion]) -> Result<Vec<(VersionRef, PartsPerMilli
 pub(super) fn declare_route(request: &DeclareRouteRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;
     let weights = weights_of(&request.weights)?;
-    // Clients read an empty declaration as one that was never made.
+    // Clients could not tell a declared route without weights from a route that was never declared.
     if weights.iter().all(|(_, weight)| weight.get() == 0) {
         return Err(invalid("a declared route needs a version with a weight above 0"));
     }

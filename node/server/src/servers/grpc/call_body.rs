@@ -46,19 +46,19 @@ pub(super) struct CallBody<B> {
 impl<B> CallBody<B> {
     /// Wraps the body of a call with this head.
     pub(super) fn new(body: B, endpoint: &Endpoint, head: &mut Parts, node: &Node) -> Self {
-        let is_counted = !endpoint.is_administration;
+        let counts_memory = !endpoint.is_administration;
         let takes_stream = endpoint.takes_stream;
-        let long = (takes_stream && is_counted)
+        let long = (takes_stream && counts_memory)
             .then(|| LongStream::new(is_compressed(&head.headers), node.large_messages.clone()));
         if let Some(long) = &long {
             head.extensions.insert(long.clone());
         }
-        let running = if is_counted { node.running().ok() } else { None };
+        let running = if counts_memory { node.running().ok() } else { None };
         Self {
             body,
             takes_stream,
             // Administrative messages have limits of their own.
-            messages: Messages::with_limit(if is_counted {
+            messages: Messages::with_limit(if counts_memory {
                 node.settings.max_request_bytes
             } else {
                 u64::MAX
@@ -87,7 +87,7 @@ impl<B> CallBody<B> {
     fn record(&mut self, data: &[u8]) {
         self.kept_bytes += data.len();
         if self.messages.read(data) && self.takes_stream {
-            // Complete messages belong to their handler, which counts them.
+            // The handler accounts for the memory of complete messages, so only the incomplete one counts here.
             self.waiting = ReadTimer::default();
             self.kept_bytes = self.messages.started_bytes;
         }
@@ -117,6 +117,7 @@ where
                 if let Some(too_long) = this.too_long(valid_count_before) {
                     return Poll::Ready(Some(Err(too_long.into())));
                 }
+                // A large message moves the stream to another thread. Its data is held back until the next poll.
                 let is_long = this.messages.longest_bytes > MESSAGE_BYTES_MAX as u64;
                 if is_long && this.long.as_ref().is_some_and(LongStream::begin) {
                     this.held_back = Some(data.clone());
@@ -126,6 +127,7 @@ where
             }
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
+        // No timeout applies between two messages of a stream.
         if this.takes_stream && this.messages.started_bytes == 0 {
             return Poll::Pending;
         }

@@ -43,7 +43,7 @@ enum NoMessage {
     GivenUp(#[from] ReadAbort),
 }
 
-/// Handles a prediction. If it returns `Fallback`, the request stays in `request`.
+/// Handles a prediction. If it returns `Fallback`, the caller must pass `request` to tonic instead.
 pub(in crate::servers) async fn answer(
     node: &Node,
     request: &mut Request<RequestBody>,
@@ -79,6 +79,8 @@ async fn predict(
         ..context
     };
     let as_metadata = starling_headers::metadata_is_wanted(headers);
+    // `decision_params` describe how the request was routed, and `account` is its timer. Dropping `copies` starts the
+    // mirrored requests to shadow versions.
     let Prediction { response, decision_params, mut account, copies, .. } =
         inference.predict(request, &context).await?;
     let mut answer = Response::new(ResponseBody::Nothing);
@@ -148,6 +150,7 @@ where
     }
 }
 
+/// Returns the message length in the gRPC prefix, which is a compression flag followed by four bytes of length.
 fn announced_bytes(read: &[u8]) -> Option<usize> {
     let length = read.get(1..PREFIX_BYTES)?.first_chunk::<4>()?;
     Some(u32::from_be_bytes(*length) as usize)

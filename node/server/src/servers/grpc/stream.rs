@@ -87,7 +87,7 @@ pub(super) fn serve_stream(
     Box::pin(end_at_first_error(responses))
 }
 
-/// Outcome of one request of a stream, which waits for its turn and then for its client.
+/// Outcome of one request of a stream. It is held until the earlier responses are sent and the client reads it.
 pub(super) struct StreamResponse {
     outcome: Result<ModelInferResponse, Failed>,
     bytes: usize,
@@ -179,6 +179,7 @@ impl StreamCaller {
         send: impl Fn(InferRowsResponse, StreamResponse) + Sync,
     ) -> Result<(), Status> {
         let _running = self.unsent().map(|unsent| unsent.run());
+        // Each row gets a context with its own routing key. The first row was admitted together with the call.
         let mut frame = request.frame().clone();
         let mut contexts = Vec::with_capacity(keys.len());
         for key in keys {

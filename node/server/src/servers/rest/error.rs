@@ -26,7 +26,7 @@ pub struct RestError {
     status: StatusCode,
     text: String,
     retry_after: Option<Duration>,
-    /// Whether the text comes in an object of its own.
+    /// Whether the body has the nested form `{"error": {"message": "…"}}`.
     in_object: bool,
     is_logged: bool,
     /// The response of a remote service, which replaces the text.
@@ -43,7 +43,7 @@ impl RestError {
         Self { is_logged: true, ..error.into() }
     }
 
-    /// The refusal of an admin call.
+    /// Converts the gRPC status of a failed admin call.
     pub(super) fn from_admin(status: Status) -> Self {
         let http = match status.code() {
             Code::InvalidArgument => StatusCode::BAD_REQUEST,
@@ -151,7 +151,7 @@ impl RestError {
     }
 }
 
-/// The response of a remote service. A page that it returns cannot run scripts in the origin of this node.
+/// Forwards a remote service's response. Anything but JSON is sandboxed, so it cannot run scripts in our origin.
 pub(super) fn relayed(reply: RawReply, mut headers: HeaderMap) -> Response<Bytes> {
     if let Some(content_type) = HeaderValue::try_from(&reply.content_type).ok().filter(|it| !it.is_empty()) {
         headers.insert(header::CONTENT_TYPE, content_type);

@@ -55,6 +55,7 @@ pub(super) async fn record(
 ) -> Result<Response, RestError> {
     let Query(FeedbackParams { wait }) =
         query.map_err(|refused| RestError::bad_request(refused.body_text()))?;
+    // With `?wait=counted`, the response is sent only once the rewards count in their experiments.
     let wait_counted = match wait.as_deref() {
         None => false,
         Some("counted") => true,
@@ -73,6 +74,7 @@ pub(super) async fn record(
         }
         FeedbackPayload::Many(mut items) => {
             let mut results = Vec::with_capacity(items.len());
+            // One call of `feedback::record` takes at most `ITEMS_MAX` items, so they are recorded in batches.
             while !items.is_empty() {
                 let rest = items.split_off(items.len().min(ITEMS_MAX));
                 let answers = feedback::record(&node, &auth.models, items, wait_counted, timeout).await?;

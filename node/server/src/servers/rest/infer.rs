@@ -102,7 +102,7 @@ pub(super) async fn finish(
     negotiate(headers, answer).await
 }
 
-/// Handles a prediction, with a body that is not compressed any more.
+/// Handles a prediction. The body must already be decompressed.
 async fn predict<B>(
     node: &Node,
     target: ModelPath,
@@ -150,7 +150,7 @@ pub(super) fn request_limit(node: &Node) -> BodyLimit {
     BodyLimit::MaxRequestBytes(usize::try_from(node.settings.max_request_bytes).unwrap_or(usize::MAX))
 }
 
-/// Reads the body of such a request.
+/// Reads the body of a prediction request, within the limits on size and time.
 pub(super) async fn read_body<B>(node: &Node, headers: &HeaderMap, body: B) -> Result<Bytes, RestError>
 where
     B: HttpBody<Data = Bytes> + Unpin,
@@ -184,11 +184,11 @@ pub(super) async fn run_inference(
         form.keep_rows(&list);
     }
     let decision_params = decision_params.map(|decision_params| decision_params.list()).unwrap_or_default();
-    // An explanation is too long for a header.
-    let notes =
+    // Response parameters are repeated as headers, except those that explain the prediction, which are too long.
+    let header_parameters =
         starling_headers::choices(&answer.parameters).filter(|(name, _)| ![FACTORS, MISSING].contains(name));
     let mut answer_headers = HeaderMap::with_capacity(RESPONSE_HEADER_COUNT);
-    starling_headers::response_headers(notes, &mut answer_headers);
+    starling_headers::response_headers(header_parameters, &mut answer_headers);
     starling_headers::add_classes(headers, &answer, &mut answer_headers);
     let finish_headers = |answer_headers: &mut HeaderMap| {
         starling_headers::response_headers(
@@ -261,10 +261,10 @@ fn is_large_json<B: HttpBody>(request: &Request<B>, limit_bytes: u64) -> bool {
     // Below /v1, the whole body may be JSON whatever the headers say.
     let json_bytes = if request.uri().path().starts_with("/v1/") { None } else { json_bytes };
     let body_bytes = request.body().size_hint().exact();
-    let is_read = body_bytes.is_none_or(|bytes| bytes <= limit_bytes);
+    let is_within_limit = body_bytes.is_none_or(|bytes| bytes <= limit_bytes);
     let is_large = json_bytes.or(body_bytes).is_none_or(|bytes| bytes > JSON_BYTES_MAX as u64);
     let is_encoded = headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity");
-    request.method() == Method::POST && is_read && (is_large || is_encoded)
+    request.method() == Method::POST && is_within_limit && (is_large || is_encoded)
 }
 
 /// Returns the model and version if this is a prediction that needs no router.

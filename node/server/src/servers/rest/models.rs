@@ -41,7 +41,7 @@ pub(super) async fn list_v1(
     Ok(json_response(StatusCode::OK, &json!({ "object": "list", "data": models, "models": names })))
 }
 
-/// Returns one entry of that list, with the fields of KServe V1. The status is 200 even if the model is not ready,
+/// Returns one entry of `list_v1`, with the fields of KServe V1. The status is 200 even if the model is not ready,
 /// because OpenAI's clients would fail otherwise.
 pub(super) async fn retrieve(
     State(node): State<Arc<Node>>,
@@ -65,7 +65,7 @@ pub(super) async fn retrieve(
 }
 
 fn openai_model(name: &str) -> Value {
-    // The clients want a time, and the state of the cluster has none.
+    // OpenAI's clients require `created`, but the cluster state has no creation time for a model.
     json!({ "id": name, "object": "model", "created": 0, "owned_by": "starling" })
 }
 
@@ -145,6 +145,7 @@ pub(super) async fn all_statistics(
     State(node): State<Arc<Node>>,
     Extension(auth): Extension<AuthContext>,
 ) -> Result<Response, RestError> {
+    // An empty name and version select all models and versions.
     let mut statistics = inference(&node)?.model_statistics("", "")?;
     statistics.model_stats.retain(|model| auth.models.have(&model.name));
     Ok(json_response(StatusCode::OK, &statistics_json(&statistics)))
@@ -154,7 +155,7 @@ fn inference(node: &Node) -> Result<&Inference, RestError> {
     Ok(&node.running()?.inference)
 }
 
-/// perf_analyzer reads these keys without checking that they exist, so all of them are written.
+/// Triton's `perf_analyzer` reads these keys without checking that they exist, so all of them are written.
 fn statistics_json(statistics: &ModelStatisticsResponse) -> Value {
     let models: Vec<Value> = statistics.model_stats.iter().map(model_statistics_json).collect();
     json!({ "model_stats": models })

@@ -19,7 +19,7 @@ use super::{Caller, commands, invalid, lists, with_findings};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 
-/// Returns the warnings of the start.
+/// Returns the warnings that starting the rollout would give, or the error with which it would be refused.
 pub(super) async fn check(
     node: &Node,
     caller: &Caller,
@@ -28,7 +28,8 @@ pub(super) async fn check(
     let running = node.running()?;
     let wire_spec = request.spec.clone().unwrap_or_default();
     caller.models.check(&wire_spec.model)?;
-    let mut state = State::clone(&lists::state(running, false, caller.timeout).await?.state);
+    let allow_stale = false;
+    let mut state = State::clone(&lists::state(running, allow_stale, caller.timeout).await?.state);
     let label: VersionLabel =
         starling_api::rollout_text::candidate_of(&wire_spec).unwrap_or_default().parse().map_err(invalid)?;
     let signature = serde_json::from_str(&request.signature).map_err(invalid)?;
@@ -56,7 +57,7 @@ pub(super) async fn check(
     Ok(notice)
 }
 
-/// Registers the version unless an earlier run has pushed it.
+/// Makes the version ready in the copy of the state. It is registered first, unless an earlier release has pushed it.
 fn make_ready(
     state: &mut State,
     model: &ModelName,
@@ -109,6 +110,7 @@ fn make_ready(
     apply(state, ModelCommand::MarkReady { model: model.clone(), ordinal })
 }
 
+/// Checks that the new version can serve the callers of the live one.
 /// Starting a rollout makes the same checks, but its messages refer to manifest fields instead of flags.
 fn check_callers(
     state: &State,

@@ -19,7 +19,7 @@ use crate::servers::grpc_calls::grpc_calls;
 use crate::servers::node::RunningNode;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-const CALL_LIMIT: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub struct PeerRolloutService {
@@ -82,7 +82,7 @@ pub(super) async fn report(running: &RunningNode, name: &str, timeout: Duration)
     })
 }
 
-/// Returns what a plan would do.
+/// Asks the leader what the rollout would do if it were started.
 pub(super) async fn dry_run(
     running: &RunningNode,
     request: DryRunRolloutRequest,
@@ -112,15 +112,15 @@ async fn retry_until<T, F: Future<Output = Result<T, Status>>>(
     let deadline = Instant::now() + timeout;
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let refused = match tokio::time::timeout(remaining.min(CALL_LIMIT), query()).await {
+        let failure = match tokio::time::timeout(remaining.min(ATTEMPT_TIMEOUT), query()).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(status)) => status,
             Err(_) => Status::unavailable("no response in time"),
         };
         let is_transient =
-            matches!(refused.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded);
+            matches!(failure.code(), Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded);
         if !is_transient || Instant::now() + RETRY_INTERVAL >= deadline {
-            return Err(refused);
+            return Err(failure);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

@@ -29,14 +29,15 @@ pub(super) fn stream(
 ) -> Result<ResponseStream<RolloutHappening>, Status> {
     streams::stream(node, WAITING_MAX, move |node, sender| async move {
         let running = node.running()?;
-        let applied = lists::state(running, false, caller.timeout).await?;
+        let allow_stale = false;
+        let applied = lists::state(running, allow_stale, caller.timeout).await?;
         let known = applied.state.rollouts.get(&request.name);
         // The history may contain a rollout that the state has dropped.
         let first = match known {
             Some(rollout) if !request.all_runs => rollout.started_at.get(),
             _ => 0,
         };
-        // No event of a rollout is later than its revision.
+        // A rollout's revision is the Raft log index of its last change, so the search can end there.
         let end = known.map_or(u64::MAX, |rollout| rollout.revision.get() + 1);
         let first = start_of_newest(running, &request, first..end, caller.timeout).await?;
         let mut model = known.map(|rollout| rollout.spec.model.to_string()).unwrap_or_default();
@@ -83,12 +84,13 @@ pub(super) fn stream(
             }
         }
         // A rollout that exists is not reported as unknown just because all its events are lost.
-        let is_only_lost = has_lost && known.is_some() && caller.models.have(&model);
-        if event_count == 0 && !is_only_lost { Err(unknown(&request.name)) } else { Ok(()) }
+        let exists_with_lost_events = has_lost && known.is_some() && caller.models.have(&model);
+        if event_count == 0 && !exists_with_lost_events { Err(unknown(&request.name)) } else { Ok(()) }
     })
 }
 
-/// Searches backwards for the index at which the wanted number of last events begin.
+/// Returns the index at which the rollout's last `request.newest` events start. If it has fewer events, or `newest`
+/// is 0, returns the start of `within`.
 async fn start_of_newest(
     running: &RunningNode,
     request: &RolloutHistoryRequest,

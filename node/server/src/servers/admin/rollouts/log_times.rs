@@ -56,7 +56,8 @@ pub(super) async fn for_window(
         return Err(Status::invalid_argument("the window ends before it begins; swap --from and --to"));
     }
     let running = node.running()?;
-    let applied = lists::state(running, false, caller.timeout).await?;
+    let allow_stale = false;
+    let applied = lists::state(running, allow_stale, caller.timeout).await?;
     let rollout = applied.state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
     let start =
         Moment { wall_us: rollout.started_wall.as_unix_micros(), log_us: rollout.started.as_micros() };
@@ -68,7 +69,7 @@ pub(super) async fn for_window(
 
 async fn log_time(running: &RunningNode, mut search: Search, timeout: Duration) -> Result<LogTime, Status> {
     while let Some(index) = search.next_read_index() {
-        // Lost events only put the neighbours of the moment further apart.
+        // Gaps in the history are ignored: the search then just uses events that are further from the moment.
         let page = page(running, EventFilter::All, index, 1, timeout).await?.records;
         search.learn(page.first().map(|record| {
             let wall_us = record.wall_time.as_unix_micros();
@@ -100,7 +101,7 @@ impl Search {
         (first < last).then(|| first + (last - first) / 2 + 1)
     }
 
-    /// Takes the event that was found, with its index; `None` if there is none.
+    /// Narrows the search. `event` is the first event from `next_read_index` on, with its index, if there is one.
     fn learn(&mut self, event: Option<(u64, Moment)>) {
         let Some(wanted) = self.next_read_index() else { return };
         let (first, last) = self.indexes;
@@ -116,8 +117,8 @@ impl Search {
         }
     }
 
-    /// Log time of the moment. It is extrapolated from the event before it, up to the event after it, or back
-    /// from the start.
+    /// Returns the log time of the moment. It is extrapolated from the preceding event, and capped at the following
+    /// one. A moment before the rollout's start is extrapolated backwards from that start.
     fn log_us(&self) -> u64 {
         let Moment { wall_us, log_us } = self.before;
         if self.wall_us < wall_us {

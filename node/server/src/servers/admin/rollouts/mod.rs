@@ -195,6 +195,7 @@ impl AdminService {
     ) -> Result<DryRunRolloutResponse> {
         let node = self.node.clone();
         self.on_control(caller.timeout, async move {
+            // A request has a signature if its candidate version was only inspected, and is not pushed yet.
             if !request.signature.is_empty() {
                 let notice = before_push::check(&node, &caller, &request).await?;
                 return Ok(DryRunRolloutResponse { notice, ..DryRunRolloutResponse::default() });
@@ -204,8 +205,8 @@ impl AdminService {
             let start = StartRolloutRequest { name, spec, again, request_id: String::new() };
             let AdminWrite { command, .. } = commands::start(&node, &caller, start).await?;
             let running = node.running()?;
-            let readable = running.consensus.require_feature_level(&command, caller.timeout / 2).await;
-            readable.map_err(|error| propose_status(&error))?;
+            let level_check = running.consensus.require_feature_level(&command, caller.timeout / 2).await;
+            level_check.map_err(|error| propose_status(&error))?;
             let notice = stream_schemas::check(&node, &command, caller.timeout).await?;
             let notice = with_findings(notice, running, &running.consensus.applied().state, &command)?;
             Ok(DryRunRolloutResponse {
@@ -229,7 +230,8 @@ async fn propose_new_versions(node: &Arc<Node>, caller: &Caller, write: AdminWri
     Ok(WriteResponse { notice, ..accepted })
 }
 
-/// Adds the warnings about new versions. Fails if a consumer of their outputs would certainly read another class.
+/// Adds the warnings about new versions. Fails if something that reads one class from the model's outputs would
+/// certainly get a different class from a new version.
 fn with_findings(notice: String, running: &RunningNode, state: &State, command: &Command) -> Result<String> {
     Ok(joined(
         with_rollout_warning(notice, running, state, command),
@@ -253,7 +255,7 @@ async fn get(node: Arc<Node>, request: GetRolloutRequest, caller: Caller) -> Res
     if request.stale {
         return Ok(to_wire::rollout(&applied.state, rollout));
     }
-    // The leader gets half of the time, so that the state from the log can still be returned.
+    // The leader gets half of the time, so that the replicated state can still be returned if it does not respond.
     let report = from_leader::report(running, &request.name, timeout / 2).await;
     Ok(report.unwrap_or_else(|problem| Rollout { problem, ..to_wire::rollout(&applied.state, rollout) }))
 }

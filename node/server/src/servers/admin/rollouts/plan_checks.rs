@@ -75,7 +75,7 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
     }
 }
 
-/// The checks that a manifest need not pass when it is applied again.
+/// Checks that the quality gates of a new rollout can reach a verdict. Skipped when a manifest is applied again.
 pub(super) fn check_new(
     state: &State,
     name: &RolloutName,
@@ -92,7 +92,8 @@ pub(super) fn check_new(
     quality.check_gates(state, model, &spec).map_err(|reason| never_decides(name, reason))
 }
 
-/// The check of a new plan that needs the files of its versions, because only these name a remote service.
+/// Refuses a new plan whose quality gate cannot decide because a version calls a remote service with side effects.
+/// Fetches the files of the versions, because only those name the service.
 pub(super) async fn check_services(
     node: &Node,
     state: &State,

@@ -32,7 +32,8 @@ pub(super) fn document(
         if target.version.is_empty() { String::new() } else { format!("/versions/{}", target.version) };
     let mut paths = Map::new();
     let takes_files = schema.fields.iter().any(|field| example.is_binary(field));
-    // One form for each model keeps the methods of generated clients typed.
+    // `:predict` is documented with one request form, so that generated clients get typed methods. A ranking model,
+    // which has an item id field, takes a list of rows. Any other model takes one row.
     let (summary, plain_request, plain_response, row) = if schema.fields.iter().any(|field| field.is_item_id)
     {
         ("Rank candidates", "Candidates", "BestItems", row.map(|row| json!([row])))
@@ -82,7 +83,7 @@ pub(super) fn document(
         },
     });
     components["schemas"]["Parameters"]["additionalProperties"] = json!(true);
-    // Only the routes for OpenAI's clients have an object here.
+    // `error` is an object only on the OpenAI-compatible routes, which this document leaves out.
     components["schemas"]["Error"]["properties"]["error"] = json!({ "type": "string" });
     let paths = Value::Object(paths);
     let notes =
@@ -144,6 +145,7 @@ fn field_schema(field: &RequestField, is_binary: bool) -> Value {
         }
         Some(data_type) => element_schema(data_type),
     };
+    // A field with a single value for each row is a scalar, and not a list of length 1.
     if matches!(field.shape[..], [-1 | 1, 1]) { element } else { value_schema(element, &field.shape) }
 }
 
@@ -158,14 +160,14 @@ fn prediction_schema(schema: &RequestSchema) -> Value {
         let described = if has_rows { value_schema(element, &spec.shape) } else { json!({}) };
         (spec.name.clone(), described)
     };
-    let kept = schema
+    let pass_through = schema
         .fields
         .iter()
         .filter(|field| field.is_kept)
         .map(|field| (field.name.clone(), field_schema(field, false)));
     json!({
         "type": "object",
-        "properties": schema.outputs.iter().map(output).chain(kept).collect::<Map<_, _>>(),
+        "properties": schema.outputs.iter().map(output).chain(pass_through).collect::<Map<_, _>>(),
         "required": schema.outputs.iter().map(|spec| &spec.name).collect::<Vec<_>>(),
         "additionalProperties": true,
     })
@@ -191,7 +193,7 @@ fn element_schema(data_type: DataType) -> Value {
         DataType::Bool => json!({ "type": "boolean" }),
         DataType::Uint8 => range(0, u8::MAX.into()),
         DataType::Uint16 => range(0, u16::MAX.into()),
-        // Without a format, a Java client has an `Integer`.
+        // Without `int64`, a generated Java client would use `Integer`, which cannot hold every `u32`.
         DataType::Uint32 => {
             json!({ "type": "integer", "format": "int64", "minimum": 0, "maximum": u32::MAX })
         }

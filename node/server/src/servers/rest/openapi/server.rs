@@ -88,8 +88,8 @@ impl Operation {
     fn at(&self, id: &str, path: &str, min_role: Role, components: &Value) -> Value {
         let content =
             |schema: &str| json!({ "application/json": { "schema": reference("schemas", schema) } });
-        let in_path = path.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
-        let names = in_path.chain(self.parameters.iter().map(String::as_str));
+        let path_parameters = path.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
+        let names = path_parameters.chain(self.parameters.iter().map(String::as_str));
         let mut described = json!({
             "operationId": id,
             "tags": [self.tag],
@@ -101,6 +101,7 @@ impl Operation {
             let role = format!("{min_role:?}").to_lowercase();
             described["description"] =
                 json!(format!("Requires the role `{role}`, unless the node needs no token."));
+            // The empty alternative marks the token as optional.
             described["security"] = json!([{ "token": [] }, {}]);
         }
         if let Some(schema) = &self.request {

@@ -102,7 +102,7 @@ impl ResponseFormat for RowsResponse {
                 // A plain value cannot hold pass-through fields, and the service has not returned them either.
                 fields.retain(|field| self.kept.iter().all(|kept| kept.name != field.name));
             }
-            // The headers have the notes.
+            // The body must match that of the service, so `Notes` are sent only in the headers.
             self.write_records(&mut fields, &Notes::default(), &mut json)?;
             json = shape_response(layout, self.envelope.is_some(), &json);
             if self.is_plain_text(answer) {
@@ -115,7 +115,7 @@ impl ResponseFormat for RowsResponse {
         match self.form {
             AnswerForm::Row => self.write_record(&mut fields, 0, &notes, &mut json)?,
             AnswerForm::Rows => {
-                // Defaults may apply to only some of the rows, so a list leaves them to the headers.
+                // A lookup may have used defaults for only some rows, so with several rows only the headers list them.
                 notes.texts.retain(|(name, _)| self.rows == 1 || *name == MISSING);
                 self.write_records(&mut fields, &notes, &mut json)?;
             }
@@ -156,7 +156,7 @@ impl RowsResponse {
 
     /// The outputs and then the pass-through fields. Those are taken from the request's text where possible,
     /// because a tensor does not keep how a number was written.
-    /// `marked` has the contents of the outputs with missing strings.
+    /// For each output with missing strings, `marked` has its index and its contents with those strings marked.
     fn fields<'a>(
         &'a self,
         answer: &'a ModelInferResponse,
@@ -244,7 +244,7 @@ impl RowsResponse {
         write_list(self.rows, json, |row, json| self.write_record(fields, row, notes, json))
     }
 
-    /// Rows must be written in their order.
+    /// Writes one row as a JSON object. Rows must be written in order, because tensors are read sequentially.
     fn write_record(
         &self,
         fields: &mut [Field<'_>],
@@ -296,6 +296,7 @@ impl Field<'_> {
             Values::Tensor(tensor) if rows == 1 => tensor.write(0, json),
             // A pass-through field may have one value for all rows.
             Values::Tensor(tensor) if tensor.is_kept && tensor.shape.first() == Some(&1) => {
+                // A copy of the writer is used, so that the next row reads the same value again.
                 let JsonWriter { data_type, style, rest } = tensor.writer;
                 JsonWriter { data_type, style, rest }
                     .write(&tensor.shape[1..], json)

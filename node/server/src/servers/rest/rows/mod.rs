@@ -40,7 +40,7 @@ use super::{models, wrong_method};
 use crate::servers::entry::Caller;
 use crate::servers::{Node, starling_headers};
 
-/// Handles a request that came through the router. Without a verb, the path names a model to describe.
+/// Handles a request that came through the router. A path without a verb such as `:predict` describes the model.
 pub(super) async fn answer_routed(State(node): State<Arc<Node>>, mut request: Request<Body>) -> Response {
     let method = request.method().clone();
     match RowsPath::parse(request.uri().path()) {
@@ -64,7 +64,7 @@ pub(super) async fn answer_routed(State(node): State<Arc<Node>>, mut request: Re
     }
 }
 
-/// Handles a prediction, with a body that is not compressed any more.
+/// Handles a prediction. The body must already be decompressed.
 pub(super) async fn predict<B>(
     node: &Node,
     RowsPath { target, verb }: RowsPath,
@@ -87,7 +87,7 @@ where
     let read = match upload {
         Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
         None => if schema.has_service {
-            json_rows::read_for_service(&body, without_body(head), &schema, dialect)
+            json_rows::read_for_service(&body, content_type_and_query(head), &schema, dialect)
         } else {
             json_rows::read(&body, &schema, dialect)
         }
@@ -134,14 +134,14 @@ fn split(
 }
 
 /// The content type and query string to pass on to a remote service.
-fn without_body(head: &Parts) -> RawBody {
+fn content_type_and_query(head: &Parts) -> RawBody {
     let content_type = head.headers.get(header::CONTENT_TYPE).and_then(|it| it.to_str().ok());
     let [content_type, query] = [content_type, head.uri.query()].map(|it| it.unwrap_or_default().to_owned());
     RawBody { content_type, query, ..RawBody::default() }
 }
 
-/// The content type is not required to be JSON, because `curl -d` sends that of a form. MLflow's server also takes
-/// tables in other formats, and their senders get a clearer error than one about syntax.
+/// Builds the error for a body that could not be parsed. The content type is checked only now, because `curl -d` labels
+/// JSON as a form. CSV and Parquet, which MLflow's server accepts, get a clearer error than one about JSON syntax.
 fn refusal(problem: String, headers: &HeaderMap, body: &[u8]) -> RestError {
     let content_type = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
     let tables = ["text/csv", "application/vnd.apache.parquet"];

@@ -116,6 +116,7 @@ fn request(
     limit: BodyLimit,
 ) -> Result<ModelInferRequest, RestError> {
     let mut inputs = metadata.inputs.iter().filter(|input| input.datatype == "BYTES");
+    // The model must have exactly one text input, and one output with a vector for each text.
     let input = match (inputs.next(), inputs.next(), &metadata.outputs[..]) {
         (Some(input), None, [output]) if output.datatype == "FP32" && output.shape.len() == 2 => input,
         _ => {

@@ -23,10 +23,11 @@ use crate::servers::rest::error::RestError;
 use crate::servers::rest::infer::request_limit;
 use crate::servers::rest::response_format::ResponseFormat;
 
-/// Outputs with scores from 0 to 1. A model whose own scores have other bounds gives both.
+/// Names of the output to rank by, in order of preference. A model whose `score` is not between 0 and 1 also has the
+/// output `relevance`, which is.
 const SCORES: [&str; 2] = ["relevance", "score"];
-/// Cohere's default for `max_tokens_per_doc` is 4,096, and LangChain always sends this value. Neither is a
-/// request for truncation.
+/// Cohere's default for `max_tokens_per_doc` is 4,096, and LangChain always sends 4,000. A limit of at least this
+/// value is therefore treated as a client's default, and not as a request for truncation.
 const DEFAULT_TOKENS_PER_DOCUMENT_MIN: usize = 4_000;
 
 /// Body of a request.
@@ -98,7 +99,7 @@ fn request(
     limit: BodyLimit,
 ) -> Result<ModelInferRequest, RestError> {
     // A text has at most one token for each byte, and one for its beginning.
-    let could_cut = |limit: usize| {
+    let could_truncate = |limit: usize| {
         limit < DEFAULT_TOKENS_PER_DOCUMENT_MIN && fields.documents.iter().any(|text| text.len() >= limit)
     };
     let ranks_other_fields =
@@ -107,7 +108,7 @@ fn request(
         ("rank_fields", ranks_other_fields, "join the fields of each document into its text"),
         (
             "max_tokens_per_doc",
-            fields.max_tokens_per_doc.is_some_and(could_cut),
+            fields.max_tokens_per_doc.is_some_and(could_truncate),
             "shorten the documents, or push the model with --max-tokens",
         ),
         (
