@@ -39,8 +39,11 @@ pub struct LocalArtifact {
     pub names_columns: bool,
     /// Whether the option `outputs` is set, which a node of an earlier release would ignore.
     pub maps_outputs: bool,
+    /// Whether the option `remote_inputs` is set.
     pub declares_inputs: bool,
+    /// Whether the option `classes` is set.
     pub names_classes: bool,
+    // These two are held only so that the temporary files that `source` reads are not deleted.
     _options_file: Option<Arc<NamedTempFile>>,
     _folder: Option<Arc<TempDir>>,
 }
@@ -96,7 +99,7 @@ impl LocalArtifact {
             .with_sample_predictions(predictions.as_deref())
     }
 
-    /// The files of a version that the service with this name serves.
+    /// Builds the artifact of a version that runs in the remote service `name`. A file with that name is its model.
     pub fn from_remote(name: &str, spec: &VersionSpec, folder: &Path) -> Result<Self, CliError> {
         let write_error =
             |error: io::Error| CliError::Local(format!("cannot write a temporary file: {error}"));
@@ -117,7 +120,7 @@ impl LocalArtifact {
         Self::read_as(path, golden, sample, DeclaredKind::by(options))?.with_options(options)
     }
 
-    /// Reads a model like [`Self::with_sample`].
+    /// Reads a model like [`Self::with_sample`], as the `declared` kind. If none is declared, the files decide.
     pub fn read_as(
         path: &Path,
         golden: &[PathBuf],
@@ -150,7 +153,7 @@ impl LocalArtifact {
         self.with_options_over(options, None)
     }
 
-    /// Adds the options of the live version too, as far as `options` does not replace them.
+    /// Like [`Self::with_options`], but also inherits the live version's options that `options` does not replace.
     pub fn with_options_over(
         self,
         options: &ModelOptions,
@@ -273,7 +276,7 @@ impl LocalArtifact {
         }
     }
 
-    /// Writes all bytes to a new file for a command that runs the model here, and prints the choice. Blocks the thread.
+    /// Writes all bytes to a new file to run the model locally, and prints the `choice` note. Blocks the thread.
     #[cfg(feature = "tables")]
     pub fn save(&self, path: &Path) -> Result<(), CliError> {
         let file =
@@ -316,10 +319,10 @@ impl Source {
 
 /// Whether a step of a model chain is a text model, which is the only kind of step that is a folder.
 fn has_text_step(contents: &Contents, options: &ModelOptions) -> bool {
-    let own = contents
+    let file_options = contents
         .file(bundle::OPTIONS_FILE)
         .and_then(|file| serde_json::from_slice(&std::fs::read(file).ok()?).ok());
-    let options = options.added_to(own.unwrap_or_default());
+    let options = options.added_to(file_options.unwrap_or_default());
     let is_folder = |name: &str| {
         let prefix = format!("{}/", name.trim_start_matches("./").trim_end_matches('/'));
         contents.files().keys().any(|file| file.starts_with(&prefix))

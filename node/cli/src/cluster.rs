@@ -162,8 +162,9 @@ async fn verify(server: &str, deep: bool, format: OutputFormat) -> Result<(), Cl
     })?;
     let index = answer.checkpoint_index;
     let mut problems = file_faults(&answer.digests);
-    let digests = Vec::from_iter(answer.digests.iter().filter(|node| node.error.is_empty()));
-    if !answer.equal && digests.iter().all(|node| node.digest == digests[0].digest) {
+    let checked = Vec::from_iter(answer.digests.iter().filter(|node| node.error.is_empty()));
+    let checked_nodes_agree = checked.iter().all(|node| node.digest == checked[0].digest);
+    if !answer.equal && checked_nodes_agree {
         problems.insert(0, "not all nodes could be checked; fix their errors and try again".to_owned());
     } else if !answer.equal {
         problems.insert(0, format!("the nodes do not all hold the same state at log index {index}"));

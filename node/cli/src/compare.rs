@@ -23,7 +23,7 @@ use crate::run::runtime_options;
 use crate::{CliError, output, query};
 
 /// Timeout for a query of the inference log.
-const RECORD_TIMEOUT: Duration = Duration::from_mins(10);
+const QUERY_TIMEOUT: Duration = Duration::from_mins(10);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -65,6 +65,7 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     };
     let first = open(&first_label).await?;
     let second = open(&second_label).await?;
+    // If one version takes a matrix and the other its named columns, the first is adapted to the second.
     let first = Arc::new(first.in_form_of(&second));
     let second = Arc::new(second);
     let both =
@@ -87,8 +88,8 @@ async fn compare(server: &str, args: CompareArgs) -> Result<(), CliError> {
     show(&differences, &model, &first_label, &second_label)?;
     if versions.iter().any(|version| version.model().has_compiled_code()) {
         for (label, version) in [&first_label, &second_label].into_iter().zip(&versions) {
-            let usual = if version.model().runs_in_python() { "Python" } else { "ONNX Runtime" };
-            output::note(&format!("{label}: {}", version.model().engine_note().unwrap_or(usual)));
+            let default_engine = if version.model().runs_in_python() { "Python" } else { "ONNX Runtime" };
+            output::note(&format!("{label}: {}", version.model().engine_note().unwrap_or(default_engine)));
         }
     }
     notes.iter().for_each(|note| output::note(note));
@@ -104,7 +105,7 @@ pub(super) async fn dropped_names(
     versions: &[Arc<LocalScorer>],
 ) -> Result<Option<Vec<String>>, CliError> {
     let request = GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.to_owned(), stale: false };
-    // Requests may still be in the inference log after their capture was deleted.
+    // Requests may still be in the inference log after the logging configuration (`Capture`) was deleted.
     let Ok(capture) = resources(server).await?.get_resource(request).await else { return Ok(None) };
     let document: serde_json::Value =
         serde_json::from_str(&capture.into_inner().document).unwrap_or_default();
@@ -112,8 +113,8 @@ pub(super) async fn dropped_names(
         let declared = document["spec"][rule].as_array().into_iter().flatten();
         declared.filter_map(|name| name.as_str().map(str::to_owned)).collect::<Vec<String>>()
     });
-    let hidden = [&hashed[..], &dropped[..]].concat();
-    let checked = versions.iter().try_for_each(|version| version.require_logged_parameters(&hidden));
+    let redacted = [&hashed[..], &dropped[..]].concat();
+    let checked = versions.iter().try_for_each(|version| version.require_logged_parameters(&redacted));
     checked.map_err(|reason| CliError::No(format!("a version of {model} cannot be replayed: {reason}")))?;
     let mut inputs = versions.iter().flat_map(|version| version.inputs());
     let hashed = names::matching(&hashed, inputs.clone().map(|input| input.name.as_str()));
@@ -161,13 +162,13 @@ fn show(
 /// Queries the inference log into a temporary file, which is deleted on drop. NaN values of the requests are
 /// preserved.
 pub(super) async fn recorded(server: &str, sql: String) -> Result<NamedTempFile, CliError> {
-    let invalid = |error: std::io::Error| {
+    let file_error = |error: std::io::Error| {
         CliError::Local(format!("cannot create a temporary file for the logged rows: {error}"))
     };
-    let mut file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(invalid)?;
-    let take = |chunk: &[u8]| file.write_all(chunk).map_err(invalid);
+    let mut file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(file_error)?;
+    let write_chunk = |chunk: &[u8]| file.write_all(chunk).map_err(file_error);
     let request = QueryRequest { sql, format: AnswerFormat::Parquet.into(), keep_nan: true };
-    query::execute(server, request, RECORD_TIMEOUT, take).await?;
-    file.flush().map_err(invalid)?;
+    query::execute(server, request, QUERY_TIMEOUT, write_chunk).await?;
+    file.flush().map_err(file_error)?;
     Ok(file)
 }

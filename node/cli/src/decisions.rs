@@ -28,9 +28,9 @@ const COLUMNS: &[&str] = &[
 ];
 
 /// Indexes of the columns that fit a terminal.
-const NARROW: [usize; 5] = [0, 1, 2, 8, 9];
+const NARROW_COLUMNS: [usize; 5] = [0, 1, 2, 8, 9];
 
-/// Prints the decisions, newest first. Names nodes that do not respond on stderr.
+/// Prints the decisions, newest first. Warns on stderr about nodes that do not respond.
 pub async fn run(
     server: &str,
     format: OutputFormat,
@@ -38,6 +38,7 @@ pub async fn run(
     decision: String,
     limit: u32,
 ) -> Result<(), CliError> {
+    // A prediction id contains the id of the node that routed the request.
     let routing_node = match decision.as_str() {
         "" => None,
         text => {
@@ -63,9 +64,9 @@ pub async fn run(
         OutputFormat::Table => {
             let narrow = |record| {
                 let row = row(record);
-                NARROW.map(|index| row[index].clone()).to_vec()
+                NARROW_COLUMNS.map(|index| row[index].clone()).to_vec()
             };
-            output::print_table(&NARROW.map(|index| COLUMNS[index]), records.iter().map(narrow).collect())
+            output::print_table(&NARROW_COLUMNS.map(|index| COLUMNS[index]), records.iter().map(narrow).collect())
         }
         OutputFormat::Wide => output::print_table(COLUMNS, records.iter().map(row).collect()),
         OutputFormat::Json | OutputFormat::Yaml => {
@@ -102,7 +103,7 @@ fn row(record: &DecisionRecord) -> Vec<String> {
     ]
 }
 
-/// Parameters become an object from name to value.
+/// Converts a decision for JSON or YAML output. Its parameters become an object from name to value.
 fn document(record: &DecisionRecord) -> Json {
     let parameters: Map<String, Json> =
         record.parameters.iter().map(|parameter| (parameter.name.clone(), value(parameter))).collect();

@@ -58,7 +58,7 @@ enum EventClass {
 }
 
 impl EventClass {
-    /// Returns the name that the history uses.
+    /// Returns the name that `EventRecord::class` holds.
     fn as_written(self) -> &'static str {
         match self {
             Self::Audit => "audit",
@@ -69,7 +69,7 @@ impl EventClass {
 
 /// Prints events as they arrive.
 pub async fn run(server: &str, args: EventsArgs) -> Result<(), CliError> {
-    let wanted = args.class.map(EventClass::as_written);
+    let wanted_class = args.class.map(EventClass::as_written);
     let request = EventsRequest {
         from_index: args.from,
         follow: args.follow,
@@ -81,7 +81,7 @@ pub async fn run(server: &str, args: EventsArgs) -> Result<(), CliError> {
     };
     let mut events = admin(server).await?.events(request).await?.into_inner();
     while let Some(event) = events.message().await? {
-        if wanted.is_some_and(|class| class != event.class) {
+        if wanted_class.is_some_and(|class| class != event.class) {
             continue;
         }
         let is_table = matches!(args.output, OutputFormat::Table | OutputFormat::Wide);
@@ -91,6 +91,7 @@ pub async fn run(server: &str, args: EventsArgs) -> Result<(), CliError> {
     Ok(())
 }
 
+/// Formats an event with its plain-language description (`words`) instead of its JSON.
 fn describe(event: &EventRecord) -> String {
     let EventRecord { log_index, wall_time_us, principal, words, .. } = event;
     let words = event_text(words);

@@ -176,7 +176,7 @@ fn model_row(model: &Model) -> Vec<String> {
     vec![model.name.clone(), versions.join(", "), route, placement(model)]
 }
 
-/// The number of replicas, and the idle time if there is one.
+/// The number of replicas, and the idle time after which the model scales to zero, if it does.
 pub fn placement(model: &Model) -> String {
     let replicas = if model.replicas == 0 { "every node".to_owned() } else { model.replicas.to_string() };
     match model.idle_ms {
@@ -231,7 +231,8 @@ const NODE_COLUMNS_WIDE: &[&str] = &[
 
 /// Returns the rows for [`NODE_COLUMNS`].
 pub fn node_rows(nodes: &[Node]) -> Vec<Vec<String>> {
-    nodes.iter().map(|node| node_row(node, false)).collect()
+    let wide = false;
+    nodes.iter().map(|node| node_row(node, wide)).collect()
 }
 
 /// The role that tables show. It is more specific than the field `role`.
@@ -329,12 +330,12 @@ fn latency(us: f64) -> String {
 
 /// Returns a row for each version and route revision.
 fn route_rows_wide(route: &Route) -> Vec<Vec<String>> {
-    let start = |version: &str| {
+    let leading_cells = |version: &str| {
         vec![route.model.clone(), route.epoch.to_string(), version.to_owned(), weight_of(route, version)]
     };
     let mut rows = Vec::new();
     for traffic in &route.traffic {
-        let mut row = start(&traffic.version);
+        let mut row = leading_cells(&traffic.version);
         row.extend([
             traffic.requests.to_string(),
             traffic.errors.to_string(),
@@ -347,9 +348,10 @@ fn route_rows_wide(route: &Route) -> Vec<Vec<String>> {
         ]);
         rows.push(row);
     }
+    // Versions with a weight but no traffic yet get zero counts, and no latency or revision.
     for weighted in &route.weights {
         if route.traffic.iter().all(|traffic| traffic.version != weighted.version) {
-            let mut row = start(&weighted.version);
+            let mut row = leading_cells(&weighted.version);
             row.extend(["0", "0", "0", "0", "-", "-", "-"].map(String::from));
             row.push(owner(route));
             rows.push(row);

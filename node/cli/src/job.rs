@@ -90,7 +90,7 @@ pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
     if matches!(format, OutputFormat::Json | OutputFormat::Yaml) {
         let view = fetch_run(server, &name, &run, wait).await?;
         output::print_document(format, &view.to_json(&name))?;
-        return result(&name, &view).map(drop);
+        return run_outcome(&name, &view).map(drop);
     }
     if wait {
         return follow(server, &name, &run).await;
@@ -100,7 +100,7 @@ pub async fn run(server: &str, command: JobCommand) -> Result<(), CliError> {
     ))
 }
 
-/// Returns the id of the run.
+/// Starts, cancels or resumes a run of the job, and returns the id of the run.
 pub async fn control_run(server: &str, name: &str, action: Action) -> Result<String, CliError> {
     let request =
         SteerJobRequest { name: name.to_owned(), action: action.into(), request_id: new_request_id() };
@@ -109,11 +109,12 @@ pub async fn control_run(server: &str, name: &str, action: Action) -> Result<Str
 
 /// Shows the progress of a run until it is over, then its result.
 pub async fn follow(server: &str, name: &str, id: &str) -> Result<(), CliError> {
-    output::print_done(&result(name, &fetch_run(server, name, id, true).await?)?)
+    let wait = true;
+    output::print_done(&run_outcome(name, &fetch_run(server, name, id, wait).await?)?)
 }
 
 /// Describes a run, as an error if it has failed or was cancelled.
-fn result(name: &str, view: &RunView) -> Result<String, CliError> {
+fn run_outcome(name: &str, view: &RunView) -> Result<String, CliError> {
     let message = format!("job {name}: {}", summary(view, jiff::Timestamp::now()));
     match view.run.state {
         RunStage::Failed | RunStage::Cancelled => Err(CliError::No(message)),
@@ -121,7 +122,7 @@ fn result(name: &str, view: &RunView) -> Result<String, CliError> {
     }
 }
 
-/// Returns a run as it is now, or with `wait` when it is over.
+/// Returns the state of a run. With `wait`, polls until the run, or the run that replaces it, is over.
 async fn fetch_run(server: &str, name: &str, id: &str, wait: bool) -> Result<RunView, CliError> {
     let bar = indicatif::ProgressBar::new_spinner();
     bar.enable_steady_tick(Duration::from_millis(200));
@@ -129,10 +130,11 @@ async fn fetch_run(server: &str, name: &str, id: &str, wait: bool) -> Result<Run
     let mut client = resources(server).await?;
     let mut last_reason = String::new();
     let mut id = id.to_owned();
-    let ended = loop {
+    let final_view = loop {
         let job = match client.get_resource(request.clone()).await {
             Ok(job) => job.into_inner(),
             // The node may be stopping, or there may be a new leader. The run continues.
+            // A status that has a source error comes from a broken connection.
             Err(status)
                 if status.code() == tonic::Code::Unavailable
                     || std::error::Error::source(&status).is_some() =>
@@ -168,5 +170,5 @@ async fn fetch_run(server: &str, name: &str, id: &str, wait: bool) -> Result<Run
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     bar.finish_and_clear();
-    Ok(ended)
+    Ok(final_view)
 }

@@ -1,6 +1,6 @@
 //! Defines the command line, and calls the function for each command.
 
-// These macros panic if the reader has gone. `output` does not.
+// `println!` and `eprintln!` panic on a closed pipe. Use the `output` module, which does not.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod after_push;
@@ -251,12 +251,13 @@ impl Cli {
             let arguments = std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned());
             let error = other_tools::with_suggestion(error, &Self::command(), arguments);
             let _ = error.print();
-            // `--help` and `--version` are errors too.
+            // clap also returns `--help` and `--version` as errors, but prints them to stdout.
             exit::end(if error.use_stderr() { exit::CANNOT_START } else { exit::SUCCESS })
         })
     }
 
-    /// Whether the process is a node or its query worker, whose free memory counts against their limits.
+    /// Whether the process is a node or its query worker. Both have a memory limit, which also counts freed memory
+    /// that the allocator has not returned to the system.
     pub fn has_memory_limit(&self) -> bool {
         match self.command {
             CliCommand::Serve(_) => true,

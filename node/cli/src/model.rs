@@ -145,7 +145,8 @@ async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
     args.output.begin();
     monitor::check(server, &args.model, args.monitor.as_deref()).await?;
     if args.remote.is_some() {
-        return push_file(server, args, &LocalCopy::at(Path::new(""))).await;
+        let no_local_model = LocalCopy::at(Path::new(""));
+        return push_file(server, args, &no_local_model).await;
     }
     // An interruption drops the future, which deletes the fetched files.
     let interruption_note = "the version may have been pushed anyway: `starling get versions` shows it";
@@ -186,9 +187,10 @@ async fn push_source(server: &str, args: &PushArgs, source: &ModelSource) -> Res
 }
 
 async fn push_file(server: &str, args: &PushArgs, local: &LocalCopy) -> Result<(), CliError> {
+    let working_dir = Path::new("");
     let mut file = match &args.remote {
-        Some(name) => LocalArtifact::from_remote(name, &args.version, Path::new(""))?,
-        None => LocalArtifact::from_version(&local.path, &args.version, Path::new(""))?,
+        Some(name) => LocalArtifact::from_remote(name, &args.version, working_dir)?,
+        None => LocalArtifact::from_version(&local.path, &args.version, working_dir)?,
     };
     file.origin =
         local.source.as_ref().map(|source| model_sources::origin(source, args.version.adds_files()));
@@ -254,7 +256,8 @@ async fn wait_and_report(
         monitor::begin(server, model, label, args.monitor.as_deref()).await?;
         print_traffic_hint(client, model, label).await?;
     }
-    print_result(server, args.output, model, Some(label), None).await
+    let no_rollout = None;
+    print_result(server, args.output, model, Some(label), no_rollout).await
 }
 
 /// Prints the result document of a push or a release, if one was requested. A dry run has no version.
@@ -324,6 +327,7 @@ pub async fn delete_model(server: &str, model: String, dry_run: bool) -> Result<
         return delete(server, DeleteModelArgs { model, version: None }).await;
     }
     let request = ListRequest { model: model.clone(), stale: false };
+    // This call only checks that the model exists.
     admin(server).await?.list_models(request).await?;
     output::print_done(&format!("{model} would be deleted"))
 }
@@ -404,7 +408,7 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
     let answer = call(ReceiverStream::new(receiver)).await;
     bar.finish_and_clear();
     let read = reader.await.map_err(|error| CliError::Local(format!("the upload stopped: {error}")))?;
-    // An error of the local file comes first. The node only notices that the upload is too short.
+    // A local read error takes precedence, because the node's error would only say that the upload is too short.
     read?;
     Ok(answer?.into_inner())
 }

@@ -4,7 +4,7 @@
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error};
 
-/// The command before the unknown word, the words that users type there, and the right command.
+/// The parent command (empty at the top level), unknown words that users type after it, and the command to suggest.
 type Row = (&'static str, &'static [&'static str], &'static str);
 
 const ROWS: &[Row] = &[
@@ -113,11 +113,11 @@ const ROWS: &[Row] = &[
 ];
 
 /// Adds the right command to the error, if the table has one for the typed words.
-pub fn with_suggestion(mut error: Error, known: &Command, typed: impl Iterator<Item = String>) -> Error {
+pub fn with_suggestion(mut error: Error, root_command: &Command, typed: impl Iterator<Item = String>) -> Error {
     if !matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::InvalidValue) {
         return error;
     }
-    if let Some(suggestion) = equivalent_command(known, typed) {
+    if let Some(suggestion) = equivalent_command(root_command, typed) {
         // clap suggests words that only look similar, which would mislead.
         error.remove(ContextKind::SuggestedSubcommand);
         error.remove(ContextKind::SuggestedValue);
@@ -128,12 +128,13 @@ pub fn with_suggestion(mut error: Error, known: &Command, typed: impl Iterator<I
 }
 
 /// `typed` does not include the name of the program.
-fn equivalent_command(known: &Command, typed: impl Iterator<Item = String>) -> Option<&'static str> {
-    let mut command = known;
+fn equivalent_command(root_command: &Command, typed: impl Iterator<Item = String>) -> Option<&'static str> {
+    let mut command = root_command;
     let mut parent_name = String::new();
     let mut words = typed;
     while let Some(word) = words.next() {
         if word == "--server" {
+            // Skip the flag's value.
             words.next();
         } else if let Some(next) = command.find_subcommand(&word) {
             command = next;

@@ -15,7 +15,7 @@ use super::CliError;
 pub const TERMINAL_CHARACTERS: usize = 80;
 /// Number of spaces between two columns.
 const GAP: usize = 2;
-/// Prefix of a reason that is printed under its row.
+/// Prefix of a reason: an explanation, such as why a version failed, that is printed under its row of a table.
 const INDENT: &str = "  ";
 /// Minimum length of a truncated cell. A shorter one could not be understood.
 const SHORTENED_CHARACTERS_MIN: usize = 12;
@@ -66,7 +66,7 @@ pub fn print<T: Serialize>(
     }
 }
 
-/// Prints a document. The formats for tables give JSON here.
+/// Prints the result as YAML if that is the format, and otherwise as JSON.
 pub fn print_document<T: Serialize>(format: OutputFormat, answer: &T) -> Result<(), CliError> {
     let text = match format {
         OutputFormat::Yaml => serde_saphyr::to_string(answer).map_err(|error| error.to_string()),
@@ -79,7 +79,7 @@ pub fn print_document<T: Serialize>(format: OutputFormat, answer: &T) -> Result<
     print_line(text.trim_end())
 }
 
-/// Prints columns without lines, as `kubectl` users expect.
+/// Prints a table without borders, as `kubectl` users expect.
 pub fn print_table(columns: &[&str], rows: Vec<Vec<String>>) -> Result<(), CliError> {
     print_line(&table_lines(columns, rows).join("\n"))
 }
@@ -107,7 +107,7 @@ pub fn lines_with_reasons(columns: &[&str], rows: Vec<Vec<String>>, reasons: &[S
     lines
 }
 
-/// Prints lines. On a terminal, long reasons are word-wrapped. Programs get each reason in one line.
+/// Prints lines. On a terminal, long reasons are word-wrapped. In a pipe or file, each stays on one line.
 pub fn print_wrapped(lines: &[String]) -> Result<(), CliError> {
     if !std::io::stdout().is_terminal() {
         return print_line(&lines.join("\n"));
@@ -123,6 +123,7 @@ fn wrap_line(line: &str, characters_max: usize) -> String {
     let mut text = String::new();
     let mut line_width = 0;
     for word in line.split_whitespace() {
+        // Each word counts with the space before it. A line's first word has none, hence the `- 1` below.
         let characters = word.chars().count() + 1;
         if text.is_empty() {
             text += INDENT;
@@ -175,7 +176,7 @@ pub fn print_text(text: &str) -> Result<(), CliError> {
     }
 }
 
-/// Prints a line about a change to the cluster. The command continues without a reader, because carrying out
+/// Prints a line about a change to the cluster. The command continues if stdout is closed, because carrying out
 /// only half of the changes would be worse.
 pub fn print_done(line: &str) -> Result<(), CliError> {
     match print_line(line) {
@@ -187,9 +188,9 @@ pub fn print_done(line: &str) -> Result<(), CliError> {
 /// Refuses devices and pipes, such as `/dev/null`, because a new file would replace them.
 pub fn require_replaceable(path: &Path) -> Result<(), CliError> {
     // `/dev/stdout` is a link to the file that the shell has opened.
-    let is_opened = fs::read_link(path).is_ok_and(|to| to.starts_with("/proc"));
+    let is_descriptor_link = fs::read_link(path).is_ok_and(|to| to.starts_with("/proc"));
     match fs::metadata(path) {
-        Ok(metadata) if is_opened || !(metadata.is_file() || metadata.is_dir()) => Err(CliError::Local(
+        Ok(metadata) if is_descriptor_link || !(metadata.is_file() || metadata.is_dir()) => Err(CliError::Local(
             format!("{}: it is a device or a pipe, and a file would replace it", path.display()),
         )),
         _ => Ok(()),

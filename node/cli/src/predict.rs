@@ -85,6 +85,7 @@ pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
     let metadata_request = ModelMetadataRequest { name: args.model.clone(), version: args.version.clone() };
     let metadata = client.model_metadata(metadata_request).await?.into_inner();
     let mut request = match (file, args.input) {
+        // A file that could not be read as JSON may be a table.
         (Err(_), Some(path)) if table_request::is_table(&path) => {
             let schema = request_schema(server, &args.model, &args.version).await;
             let request = table_request::read(&path, &metadata.inputs, schema.as_ref()).await?;
@@ -126,7 +127,7 @@ pub async fn run(server: &str, args: PredictArgs) -> Result<(), CliError> {
     }
 }
 
-/// `None` if the server does not describe the model's fields, as an older node or another server of the protocol.
+/// Returns `None` if the server does not describe the model's fields. Older nodes and third-party servers do not.
 async fn request_schema(server: &str, model: &str, version: &str) -> Option<RequestSchema> {
     let request = RequestSchemaRequest { model: model.to_owned(), version: version.to_owned() };
     let response = admin(server).await.ok()?.request_schema(request).await.ok()?;
@@ -163,6 +164,7 @@ fn show(response: &ModelInferResponse) -> Result<Value, String> {
             .map_err(|reason| format!("output '{}': {reason}", output.name))?;
         let missing = if output.shape.len() == 1 { output.parameters.get(MISSING_PARAMETER) } else { None };
         for position in missing.and_then(missing_positions).into_iter().flatten() {
+            // `take` leaves null behind.
             value.get_mut(position).map(Value::take);
         }
         outputs.insert(output.name.clone(), value);
@@ -176,7 +178,7 @@ fn show(response: &ModelInferResponse) -> Result<Value, String> {
         "outputs": outputs,
         "parameters": by_name(&response.parameters),
     });
-    // These may name the classes of an output's columns.
+    // Output parameters may name the classes of an output's columns.
     if !output_parameters.is_empty() {
         document["output_parameters"] = output_parameters.into();
     }

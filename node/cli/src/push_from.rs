@@ -27,7 +27,7 @@ pub struct LocalCopy {
     pub path: PathBuf,
     /// `None` if the model was here already.
     pub source: Option<ResolvedSource>,
-    /// Set if `path` is a folder that represents several arguments.
+    /// Set if several models were given as the steps of a pipeline. `path` is then the folder that gathers them.
     pub steps: Option<StepFiles>,
     _folders: Vec<TempDir>,
 }
@@ -42,7 +42,7 @@ impl LocalCopy {
         Self { steps: Some(steps), ..at }
     }
 
-    /// Names the source in an error, because the temporary files are gone when the user reads it.
+    /// Replaces the temporary path in an error by the source's name, because the path is gone when the user reads it.
     pub fn name_source(&self, error: CliError) -> CliError {
         match error {
             CliError::Local(reason) => {
@@ -68,7 +68,7 @@ pub fn source_in(argument: &Path) -> Result<Option<ModelSource>, CliError> {
     let text = argument.to_string_lossy();
     let is_source =
         text.contains("://") || ["mlflow:", "models:", "hf:"].iter().any(|form| text.starts_with(form));
-    // For the page of a model, the error about the missing file shows the right form.
+    // The URL of a model's web page is treated as a file. The error that it is missing then suggests `hf:`.
     let is_page = text.starts_with("https://huggingface.co/") && !text.contains("/resolve/");
     Ok((is_source && !is_page && !argument.exists()).then(|| ModelSource::parse(&text)).transpose()?)
 }
@@ -118,11 +118,12 @@ pub async fn fetch(
     let scratch = temporary()?;
     output::note(&format!("fetching {}", first.source));
     let mut poller = Poller::default();
-    let resolved = Box::pin(poller.stable(source, first, &config, folder.path(), ("", SETTLE_TIME))).await?;
+    let no_known_fingerprint = "";
+    let resolved = Box::pin(poller.stable(source, first, &config, folder.path(), (no_known_fingerprint, SETTLE_TIME))).await?;
     let so_far = || format!("fetching {}: {} so far", resolved.source, HumanBytes(bytes_in(folder.path())));
     let fetched = with_progress(source.fetch(&resolved, &config, folder.path()), so_far).await?;
     let path = model_sources::unpack_compressed(&fetched, scratch.path())?;
-    // The kind of a packed model is not known yet.
+    // If the model's kind is not known, as for an archive, it is treated as if it had code.
     require_trust(source, ModelKind::running(&path, None, true).ok(), trust_code)?;
     Ok(LocalCopy { path, source: Some(resolved), steps: None, _folders: vec![folder, scratch] })
 }
@@ -154,14 +155,16 @@ fn require_trust(source: &ModelSource, kind: Option<ModelKind>, is_trusted: bool
     Err(CliError::Local(format!("{source} may have code of its own, {advice}")))
 }
 
-/// Returns the version that was made from this model without additions, unless a push would load it again.
+/// Finds a version that makes the push unnecessary: it is registered or ready, has a matching label and settings,
+/// and was made from the same source without added files, such as samples or options.
 pub fn existing_version<'a>(
     versions: &'a [Version],
     resolved: &ResolvedSource,
     label: Option<&str>,
     settings: &VersionSettings,
 ) -> Option<&'a Version> {
-    let fingerprint = resolved.version_fingerprint(false);
+    let has_additions = false;
+    let fingerprint = resolved.version_fingerprint(has_additions);
     versions.iter().find(|version| {
         label.map_or_else(|| resolved.has_named(&version.label), |label| label == version.label)
             && version.origin.as_ref().is_some_and(|origin| origin.fingerprint == fingerprint)
@@ -170,7 +173,7 @@ pub fn existing_version<'a>(
     })
 }
 
-/// Chooses the label for an artifact. The push replaces a version that could not be loaded.
+/// Chooses the label for an artifact. The label of a failed version counts as free, because a push replaces it.
 pub fn label_for(
     versions: &[Version],
     resolved: &ResolvedSource,

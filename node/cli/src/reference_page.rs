@@ -63,16 +63,16 @@ fn section(command: &Command, parent: &str) -> String {
     if let Some(notes) = command.get_after_help() {
         text += &format!("\n```text\n{notes}\n```\n");
     }
-    for below in command.get_subcommands().filter(|below| !below.is_hide_set() && below.get_name() != "help")
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
     {
-        text += &section(below, &path);
+        text += &section(subcommand, &path);
     }
     text
 }
 
 /// Returns nothing if there are no arguments.
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
-    let row = |argument| format!("| `{}` | {} |\n", name(argument).replace('|', "\\|"), meaning(argument));
+    let row = |argument| format!("| `{}` | {} |\n", name(argument).replace('|', "\\|"), description(argument));
     let rows: String = arguments.map(row).collect();
     if rows.is_empty() { rows } else { format!("\n| Argument | Description |\n|---|---|\n{rows}") }
 }
@@ -89,7 +89,7 @@ fn name(argument: &Arg) -> String {
     }
 }
 
-fn meaning(argument: &Arg) -> String {
+fn description(argument: &Arg) -> String {
     let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
     assert!(!help.is_empty(), "the argument '{}' has no help text", argument.get_id());
     let (help, described_default) =
@@ -123,7 +123,8 @@ fn meaning(argument: &Arg) -> String {
     text
 }
 
-/// Escapes what Markdown would take for a table cell, emphasis or HTML.
+/// Escapes what Markdown would take for a table cell, emphasis or HTML. After splitting at backticks, the parts with
+/// an odd index are code spans, in which only `|` needs escaping.
 fn markdown(text: &str) -> String {
     let escaped = |(index, part): (usize, &str)| match index % 2 {
         0 => part.replace('*', "\\*").replace('<', "\\<"),

@@ -30,7 +30,7 @@ pub enum ReportFormat {
 }
 
 impl ReportFormat {
-    /// `None` unless the report is one document.
+    /// Returns the matching output format for JSON and YAML, and `None` for tables and CSV.
     pub fn document(self) -> Option<OutputFormat> {
         match self {
             Self::Json => Some(OutputFormat::Json),
@@ -84,6 +84,7 @@ impl PeriodArgs {
     }
 }
 
+/// Returns the time zone that is configured for the model's ground truth labels, or an empty name, which means UTC.
 async fn zone_of_labels(server: &str, model: &str) -> Result<String, CliError> {
     let request = GetResourceRequest { kind: Quality::NAME.to_owned(), name: model.to_owned(), stale: true };
     let document = match resources(server).await?.get_resource(request).await {

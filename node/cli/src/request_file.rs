@@ -23,7 +23,7 @@ use starling_tensors::{DataType, python_json};
 
 use super::{CliError, text_input};
 
-/// These parameters choose the form of a REST response, which the file cannot do.
+/// These parameters choose the form of a REST response. The command decides that, so they are dropped.
 const RESPONSE_FORMAT_PARAMETERS: [&str; 2] = ["binary_data_output", "binary_data"];
 
 #[derive(Deserialize)]
@@ -98,10 +98,11 @@ impl RequestFile {
     }
 }
 
-/// Adds the input that chooses a prompt, if the document names it: metadata leaves optional inputs out.
+/// Adds a text model's input that selects a prompt to the signature, if the document uses it. The input is optional,
+/// so the model's metadata does not list it.
 fn with_prompt_name(signature: &[TensorMetadata], document: &Value) -> Vec<TensorMetadata> {
-    let names_it = |value: &Value| value.get(PROMPT_NAME).is_some();
-    let is_named = names_it(document) || document.as_array().is_some_and(|rows| rows.iter().any(names_it));
+    let has_prompt_name = |value: &Value| value.get(PROMPT_NAME).is_some();
+    let is_named = has_prompt_name(document) || document.as_array().is_some_and(|rows| rows.iter().any(has_prompt_name));
     let mut inputs = signature.to_vec();
     if is_named && !inputs.is_empty() && inputs.iter().all(|input| input.name != PROMPT_NAME) {
         let name = PROMPT_NAME.to_owned();
@@ -111,7 +112,7 @@ fn with_prompt_name(signature: &[TensorMetadata], document: &Value) -> Vec<Tenso
     inputs
 }
 
-/// Describes the fields by the metadata, which every server of the protocol has.
+/// Derives a request schema from the model's metadata, for servers that provide no schema.
 fn schema_of(signature: &[TensorMetadata]) -> RequestSchema {
     let field = |input: &TensorMetadata| {
         let TensorMetadata { name, datatype, shape } = input.clone();
@@ -124,7 +125,7 @@ fn schema_of(signature: &[TensorMetadata]) -> RequestSchema {
     RequestSchema::from_wire(RequestSchemaResponse { fields, ..RequestSchemaResponse::default() })
 }
 
-/// Checks the syntax of one document, or makes a list of a text that has a row on each line.
+/// Returns the text unchanged if it is one JSON document, or as a JSON list if it is JSON Lines.
 fn one_document(text: String) -> serde_json::Result<String> {
     let check = |text: &str| python_json::from_slice::<IgnoredAny>(text.as_bytes());
     let Err(error) = check(&text) else { return Ok(text) };
@@ -173,8 +174,8 @@ fn build_request(
 /// Whether the object is a request of the protocol, and not values for an input with the name `inputs`.
 fn is_request(object: &Map<String, Value>, signature: &[TensorMetadata]) -> bool {
     let holds_tensors = |list: &Value| list.as_array().is_some_and(|list| list.iter().all(Value::is_object));
-    let is_a_name = signature.iter().any(|spec| spec.name == "inputs");
-    object.get("inputs").is_some_and(|inputs| !is_a_name || holds_tensors(inputs))
+    let has_input_named_inputs = signature.iter().any(|spec| spec.name == "inputs");
+    object.get("inputs").is_some_and(|inputs| !has_input_named_inputs || holds_tensors(inputs))
 }
 
 fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferInputTensor, Bytes), String> {
@@ -195,6 +196,7 @@ fn tensor(input: InputDocument, signature: &[TensorMetadata]) -> Result<(InferIn
     }
     .map_err(|reason| format!("input '{name}': {reason}"))?;
     let mut parameters = parameters(given)?;
+    // Raw bytes cannot hold nulls, so missing values ("gaps") are described in parameters.
     parameters
         .extend(gaps::parameters(&contents, DataType::from_name(&datatype).unwrap_or(contents.data_type)));
     let datatype = contents.data_type.name().to_owned();

@@ -133,6 +133,7 @@ pub async fn all(
 pub async fn watch(server: &str, kind: &KindInfo, name: Option<String>) -> Result<(), CliError> {
     let mut client = resources(server).await?;
     let kind = kind.name.to_owned();
+    // This listing only fetches the current index of the Raft log, from which the watch starts.
     let request = ListResourcesRequest { kind: kind.clone(), limit: 1, ..ListResourcesRequest::default() };
     let after_index = client.list_resources(request).await?.into_inner().applied_index;
     let name = name.unwrap_or_default();
@@ -192,6 +193,7 @@ fn state(status: &Value) -> String {
 fn row(resource: &Resource) -> (Vec<String>, String) {
     let status = parsed(&resource.status);
     let text = |name: &str| status[name].as_str().unwrap_or_default().to_owned();
+    // `going` means that the resource is being deleted.
     let state = if resource.going { "going".to_owned() } else { text("state") };
     (vec![resource.name.clone(), resource.summary.clone(), state, text("since")], text("reason"))
 }

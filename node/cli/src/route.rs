@@ -190,7 +190,7 @@ pub fn print_notice(model: &str, answer: &WriteResponse) {
     }
 }
 
-/// Converts weights to the form on the wire.
+/// Converts weights to their protobuf form.
 pub fn wire_weights(weights: &[(String, Percent)]) -> Vec<WeightedVersion> {
     weights
         .iter()

@@ -15,6 +15,7 @@ use super::{CliError, duration};
 
 /// Maximum number of findings that are shown for each signal. `-o wide` shows all of them in full.
 const DISPLAYED_MAX: usize = 5;
+/// Length at which the reason of a finding is truncated.
 const CHARACTERS_MAX: usize = 240;
 
 /// Options of `starling status`.

@@ -20,7 +20,8 @@ use super::push_from::{self, LocalCopy};
 pub struct StepArguments(Vec<Argument>);
 
 struct Argument {
-    /// The file, folder or source, as the user has named it. Empty for a word such as `dense`.
+    /// The file, folder or source, as the user has named it. Empty for a built-in step such as `dense`, whose
+    /// keyword is in `suffix`.
     location: String,
     /// The text after the location, such as `#scaler`.
     suffix: String,
@@ -55,7 +56,8 @@ impl Argument {
         Ok(Self { location: location.to_owned(), suffix: suffix.to_owned(), source: Some(source) })
     }
 
-    /// Does not depend on temporary folders, so equal pushes have equal digests.
+    /// Returns the step's name in the gathered folder. It comes from the argument and not from a temporary download
+    /// path, so that equal pushes have equal digests.
     fn file_name(&self) -> String {
         let mut location = self.location.as_str();
         if self.source.is_some() {
@@ -158,7 +160,8 @@ fn files_of(path: &Path, name: &str) -> Result<Vec<(PathBuf, PathBuf)>, BundleEr
     })
 }
 
-/// Returns the folder in which the files are linked. It has a number if other steps have taken their names.
+/// Adds the files of one step to `links`, and returns the subfolder that they go into. That path is empty, unless
+/// one of their names is taken; then it is `2`, `3` and so on.
 fn add_links(links: &mut BTreeMap<PathBuf, PathBuf>, files: &[(PathBuf, PathBuf)]) -> io::Result<PathBuf> {
     let resolve = |(name, file): &(PathBuf, PathBuf)| Ok((name.clone(), file.canonicalize()?));
     let files = files.iter().map(resolve).collect::<io::Result<Vec<_>>>()?;

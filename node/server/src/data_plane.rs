@@ -51,7 +51,7 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(10);
 /// Pause after a failed accept, usually because of too many open files.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const CORE_CHECK_INTERVAL: Duration = SECOND;
-/// Unit in which the kernel measures the time between probes.
+/// The kernel measures the time between TCP keepalive probes in whole seconds.
 const SECOND: Duration = Duration::from_secs(1);
 /// Time for which connections continue after the ports are closed.
 const LAME_DUCK: Duration = Duration::from_millis(500);
@@ -208,7 +208,7 @@ impl Distributor {
     async fn distribute(&self, connection: Connection) {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let core = next_core(turn, self.core_queues.len(), |core| self.core_queues[core].state());
-        if self.core_queues[core].take(connection).await.is_err() {
+        if self.core_queues[core].enqueue(connection).await.is_err() {
             tracing::error!(core, "a thread of the data plane is gone; the connection is dropped");
         }
     }
@@ -219,7 +219,7 @@ impl CoreQueue {
         Self { sender, opened: Instant::now(), since_micros: AtomicU64::new(0) }
     }
 
-    async fn take(&self, connection: Connection) -> Result<(), mpsc::error::SendError<Connection>> {
+    async fn enqueue(&self, connection: Connection) -> Result<(), mpsc::error::SendError<Connection>> {
         if self.sender.capacity() == self.sender.max_capacity() {
             self.since_micros.store(self.opened.elapsed().as_micros() as u64, Ordering::Relaxed);
         }
@@ -244,7 +244,7 @@ fn next_core(turn: usize, cores: usize, state: impl Fn(usize) -> CoreState) -> u
     first(CoreState::Free).or_else(|| first(CoreState::Stalled)).unwrap_or_else(|| turn % cores.max(1))
 }
 
-/// Stops taking connections once the ports are closed. Peers then forward by gRPC calls.
+/// Stops taking connections once the ports are closed. Peers then fall back to ordinary gRPC calls.
 async fn accept_forwarding(forwarding: Forwarding, distributor: Distributor, close: CancellationToken) {
     let Forwarding { mut connections, service } = forwarding;
     loop {
@@ -270,7 +270,7 @@ async fn accept(
         };
         take(accepted, &port, &distributor).await;
     }
-    // Clients whose connections are already established would see a reset, so they are served.
+    // Serve the connections that are still in the listen backlog, because closing the port would reset them.
     while let Some(accepted) = try_accept(&listener).await {
         take(accepted, &port, &distributor).await;
     }
@@ -313,6 +313,7 @@ async fn take(
 /// sends no FIN, and a client that never reads blocks the responses.
 fn enable_keepalive(stream: &tokio::net::TcpStream, client_timeout: Duration) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
+    // Probing starts after two thirds of the timeout, which leaves time for three probes.
     sockopt::set_tcp_keepidle(stream, (client_timeout * 2 / 3).max(SECOND))?;
     sockopt::set_tcp_keepintvl(stream, (client_timeout / 9).max(SECOND))?;
     let millis = u32::try_from(client_timeout.as_millis()).unwrap_or(u32::MAX);

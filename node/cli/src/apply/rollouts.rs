@@ -18,9 +18,10 @@ use super::super::{CliError, output};
 use super::manifest::ModelManifest;
 use super::rollout::{RolloutManifest, VersionChoice};
 
+/// 100% of the traffic, in parts per million.
 const TOTAL_PPM: u32 = 1_000_000;
 
-/// Shows what each rollout would do, without starting it. `again` includes rollouts that are over.
+/// Shows what each rollout would do, without starting it. With `again`, a finished rollout would run again.
 pub async fn dry_run(server: &str, manifests: &[RolloutManifest], again: bool) -> Result<(), CliError> {
     let mut client = rollouts(server).await?;
     for manifest in manifests {
@@ -33,8 +34,8 @@ pub async fn dry_run(server: &str, manifests: &[RolloutManifest], again: bool) -
         };
         let answer = client.dry_run_rollout(request).await?.into_inner();
         if answer.changes_nothing {
-            let known = find_rollout(&mut client, &name).await?.unwrap_or_default();
-            output::print_line(&unchanged_line(&known, "nothing would change"))?;
+            let existing = find_rollout(&mut client, &name).await?.unwrap_or_default();
+            output::print_line(&unchanged_line(&existing, "nothing would change"))?;
             continue;
         }
         let advice = label_advice(server, &answer.spec.clone().unwrap_or_default()).await?;
@@ -47,7 +48,7 @@ pub async fn dry_run(server: &str, manifests: &[RolloutManifest], again: bool) -
 async fn find_rollout(client: &mut RolloutsClient<Channel>, name: &str) -> Result<Option<Rollout>, CliError> {
     let request = GetRolloutRequest { name: name.to_owned(), stale: true };
     match client.get_rollout(request).await {
-        Ok(known) => Ok(Some(known.into_inner())),
+        Ok(existing) => Ok(Some(existing.into_inner())),
         Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
         Err(status) => Err(status.into()),
     }
@@ -61,27 +62,27 @@ pub async fn superseding(
     manifests: &[RolloutManifest],
     model: &ModelManifest,
 ) -> Result<Option<String>, CliError> {
-    let Some([(only, percent)]) = model.route.as_deref() else { return Ok(None) };
+    let Some([(only_version, percent)]) = model.route.as_deref() else { return Ok(None) };
     if percent.ppm() != TOTAL_PPM {
         return Ok(None);
     }
     let mut client = rollouts(server).await?;
     for manifest in manifests.iter().filter(|manifest| manifest.spec.model.as_str() == model.name) {
-        let known = find_rollout(&mut client, manifest.name.as_str()).await?;
-        let started_with = |known: &Rollout| known.before.iter().any(|before| before.version == *only);
-        let moves = |known: &Rollout| matches!(known.ending(), RolloutEnding::None | RolloutEnding::Promoted);
+        let existing = find_rollout(&mut client, manifest.name.as_str()).await?;
+        let started_with = |existing: &Rollout| existing.before.iter().any(|before| before.version == *only_version);
+        let is_running_or_promoted = |existing: &Rollout| matches!(existing.ending(), RolloutEnding::None | RolloutEnding::Promoted);
         let supersedes =
-            |known: &Rollout| moves(known) && has_plan(known, spec(manifest)) && started_with(known);
-        if known.as_ref().is_some_and(supersedes) {
+            |existing: &Rollout| is_running_or_promoted(existing) && has_plan(existing, spec(manifest)) && started_with(existing);
+        if existing.as_ref().is_some_and(supersedes) {
             return Ok(Some(manifest.name.to_string()));
         }
     }
     Ok(None)
 }
 
-/// Whether the rollout was started with this plan.
-fn has_plan(known: &Rollout, plan: RolloutSpec) -> bool {
-    let Some(spec) = &known.spec else { return false };
+/// Whether the rollout was started with this plan. A plan that names no `from` version matches any.
+fn has_plan(existing: &Rollout, plan: RolloutSpec) -> bool {
+    let Some(spec) = &existing.spec else { return false };
     let from = if plan.from.is_empty() { spec.from.clone() } else { plan.from.clone() };
     *spec == RolloutSpec { from, ..plan }
 }
@@ -92,7 +93,8 @@ pub async fn apply(server: &str, manifests: &[RolloutManifest], timeout: Duratio
         if find_rollout(&mut rollouts(server).await?, manifest.name.as_str()).await?.is_none() {
             wait_for_versions(server, manifest, timeout).await?;
         }
-        start(server, manifest, false).await?;
+        let again = false;
+        start(server, manifest, again).await?;
     }
     Ok(())
 }
@@ -143,12 +145,12 @@ pub async fn start(server: &str, manifest: &RolloutManifest, again: bool) -> Res
         ));
     }
     let request = GetRolloutRequest { name, stale: true };
-    let known = client.get_rollout(request).await?.into_inner();
-    output::print_done(&unchanged_line(&known, "nothing changed"))
+    let existing = client.get_rollout(request).await?.into_inner();
+    output::print_done(&unchanged_line(&existing, "nothing changed"))
 }
 
-/// Whether a start would change anything. If the start would be refused, returns the error, so that the route
-/// gets no fence either.
+/// Whether a start would change anything. If the start would be refused, returns the error, so that the caller
+/// does not set a fence for a rollout that cannot start.
 async fn would_start(
     client: &mut RolloutsClient<Channel>,
     manifest: &RolloutManifest,
@@ -160,14 +162,14 @@ async fn would_start(
     Ok(!client.dry_run_rollout(request).await?.into_inner().changes_nothing)
 }
 
-fn unchanged_line(known: &Rollout, outcome: &str) -> String {
-    let name = &known.name;
-    if known.ending() == RolloutEnding::None {
+fn unchanged_line(existing: &Rollout, outcome: &str) -> String {
+    let name = &existing.name;
+    if existing.ending() == RolloutEnding::None {
         return format!("rollout {name}: {outcome}, it is under way");
     }
     format!(
         "rollout {name}: {outcome}, it has finished ({}); to run it again, rename it or use `starling rollout start -f FILE --again`",
-        outcome_name(known.ending())
+        outcome_name(existing.ending())
     )
 }
 
@@ -207,14 +209,14 @@ mod tests {
 
     #[test]
     fn applying_what_is_over_says_how_to_run_it_anew() {
-        let known =
+        let existing =
             |ending: RolloutEnding| Rollout { name: "r".into(), ending: ending.into(), ..Rollout::default() };
         assert_eq!(
-            unchanged_line(&known(RolloutEnding::RolledBack), "nothing changed"),
+            unchanged_line(&existing(RolloutEnding::RolledBack), "nothing changed"),
             "rollout r: nothing changed, it has finished (rolled back); to run it again, rename it or use `starling rollout start -f FILE --again`"
         );
         assert_eq!(
-            unchanged_line(&known(RolloutEnding::None), "nothing would change"),
+            unchanged_line(&existing(RolloutEnding::None), "nothing would change"),
             "rollout r: nothing would change, it is under way"
         );
     }

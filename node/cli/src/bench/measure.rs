@@ -49,7 +49,7 @@ pub(super) async fn measure_all(
             started = begin(served, payload, load) => started?,
             () = ctrl_c.pressed() => return Ok(()),
         };
-        let at_window = query_at_window(served, &running, load);
+        let after_warm_up = query_after_warm_up(served, &running, load);
         let stopped = watch(&running, load, &mut ctrl_c).await;
         if stopped && !ended_after_stop(&running, &mut ctrl_c).await {
             report.measurements.push(LoadResult::new(load, running.abandon()));
@@ -58,7 +58,7 @@ pub(super) async fn measure_all(
             ));
         }
         let mut outcome = running.finish()?;
-        add_server_times(&mut outcome, served, [result_if_finished(at_window).await, at_start]).await;
+        add_server_times(&mut outcome, served, [result_if_finished(after_warm_up).await, at_start]).await;
         report.measurements.push(LoadResult::new(load, outcome));
         if stopped {
             return Ok(());
@@ -92,8 +92,9 @@ async fn begin(
     Ok((at_start, running))
 }
 
-/// Reads the server's counts at the end of the warm-up, which must not affect the means.
-fn query_at_window(
+/// Spawns a task that reads the server's statistics when the warm-up ends, so that the warm-up can be left out of
+/// the server's mean times. Returns `None` if there is no warm-up.
+fn query_after_warm_up(
     served: &ServedModel,
     running: &RunningBench,
     load: &LoadSpec,
@@ -117,18 +118,19 @@ async fn result_if_finished(call: Option<JoinHandle<Option<Statistics>>>) -> Opt
     call.await.ok().flatten()
 }
 
-/// Counts from the latest reading that was followed by a response, because a window may be over before the
-/// server has returned its counts.
+/// Adds the server's mean times, by comparing its statistics now with earlier ones: the `baselines`, newest first.
+/// It uses the first baseline since which the server has answered a request. The older one is a fallback, because
+/// a short measurement may be over before the newer one is taken.
 async fn add_server_times(
     outcome: &mut BenchResult,
     served: &ServedModel,
-    readings: [Option<Statistics>; 2],
+    baselines: [Option<Statistics>; 2],
 ) {
-    if readings.iter().all(Option::is_none) {
+    if baselines.iter().all(Option::is_none) {
         return;
     }
     let Some(after) = served.statistics().await else { return };
-    outcome.server = readings.iter().flatten().find_map(|before| ServerTimes::between(before, &after));
+    outcome.server = baselines.iter().flatten().find_map(|before| ServerTimes::between(before, &after));
 }
 
 /// Shows the progress of a load. Returns true if Ctrl-C ended it.

@@ -148,7 +148,7 @@ fn duration(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "must be a number and a unit, such as 10s, 500ms or 2min".into())
 }
 
-/// Viewers choose the format by the file extension.
+/// Requires the extension `.svg`, because image viewers choose the format by it.
 fn svg_file(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     if path.extension().is_none_or(|ending| !ending.eq_ignore_ascii_case("svg")) {
@@ -183,15 +183,16 @@ pub async fn run(server: &str, args: BenchArgs) -> Result<(), CliError> {
     }
     let rows = requests.first().map_or(1, |request| rows_of(request, &signature));
     let mut report = BenchReport::new(&served, rows, payload.body_bytes());
-    let ended = measure_all(&served, &Arc::new(payload), &loads, &mut report).await;
+    let run_result = measure_all(&served, &Arc::new(payload), &loads, &mut report).await;
     if report.measurements.is_empty() {
-        return ended.and(Err(CliError::No("stopped before anything was measured".to_owned())));
+        return run_result.and(Err(CliError::No("stopped before anything was measured".to_owned())));
     }
     report::print(args.output, &report)?;
     if let Some(path) = &args.plot {
         draw(path, &report)?;
     }
-    ended?;
+    // An error of the run is returned only now, after the finished measurements have been shown.
+    run_result?;
     report.no_response_reason().map_or(Ok(()), |reason| Err(CliError::No(reason)))
 }
 
@@ -220,7 +221,7 @@ fn served(server: &str, args: &BenchArgs, credentials: &UserAuth) -> Result<Serv
     })
 }
 
-/// Called before the measurement, so that no result is lost.
+/// Called before the measurement, so that a bad path is not discovered only after a long run.
 fn check_writable(path: &Path) -> Result<(), CliError> {
     let opened = std::fs::OpenOptions::new().create(true).append(true).open(path);
     opened.map(drop).map_err(|error| cannot_be_written(path, &error))

@@ -1,4 +1,5 @@
-//! Prints the measurements as a table with notes, or as a document.
+//! Prints the measurements as a table with notes, or as JSON or YAML. Each measurement is of one load: a number of
+//! clients (closed loop) or a request rate (open loop).
 
 use std::fmt;
 

@@ -183,7 +183,7 @@ async fn run_checks(server: &str, args: CiArgs) -> Result<(), CliError> {
 /// Loads the model and the live version, and adds each check that applies to the report: signature, speed, engines,
 /// predictions, quality and finite outputs.
 async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Report) -> Result<(), CliError> {
-    // A node has only the files that were pushed.
+    // Weights in external files are not allowed, because a node has only the files that were pushed.
     let runtime_options = EngineOptions { has_external_data: false, ..runtime_options(Device::Cpu)? };
     let runtime_loaded = tokio::task::spawn_blocking(EngineContext::find_and_load).await;
     let runtime_loaded = runtime_loaded.map_err(|error| CliError::Local(error.to_string()))?;
@@ -203,8 +203,10 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let measured = limits::measured_outputs(outputs, classes, args.score.as_deref());
     let measured = measured.map_err(|reason| CliError::Local(format!("--score: {reason}")))?;
     let score_classes = measured.score.map(|(output, _)| limits::score_classes(classes, &outputs[output]));
+    // `finite` notices NaN and infinite outputs in every run of `watched_candidate`.
     let finite = Arc::new(FiniteOutputs::default());
-    let inspected = finite.watch(Arc::clone(&candidate).for_replay());
+    let watched_candidate = finite.watch(Arc::clone(&candidate).for_replay());
+    // Without `--against`, the model name is empty. An empty `version` selects the live version.
     let (server, name) =
         args.against.as_deref().map_or((server, ""), |against| resolve_target(server, against));
     let cluster_options =
@@ -220,10 +222,11 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     };
     let pair = live.clone().map(|live| {
         let live = live.for_replay();
-        let candidate = inspected.clone();
-        let is_replayed = args.requests.is_none() && ModelPair::are_compatible(&live, &candidate);
+        let candidate = watched_candidate.clone();
+        let can_replay_log = args.requests.is_none() && ModelPair::are_compatible(&live, &candidate);
+        // Versions that cannot share a file's columns may still be compared on logged requests.
         match ModelPair::new(Arc::clone(&live), Arc::clone(&candidate)) {
-            Err(refused) if !is_replayed => Err(refused),
+            Err(refused) if !can_replay_log => Err(refused),
             for_files => Ok(Pair { for_log: ModelPair::separate(live, candidate), for_files }),
         }
     });
@@ -244,7 +247,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         let rows = timed_rows(&candidate, rows.as_ref(), logged.as_ref()).await?;
         speed::check(&candidate, live.as_ref(), rows, args, report).await?;
     }
-    // A file of `starling model compile` has no Python to compare with.
+    // Compare the compiled model with its Python original. The output of `starling model compile` contains none.
     if candidate.model().has_compiled_code() && !matches!(ModelKind::new(&model.path), Ok(ModelKind::Trees)) {
         let in_python = LocalArtifact::read_with_options(
             &model.path,
@@ -260,13 +263,14 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         report.add(compare_with_live(pair, logged.as_ref(), rows.iter().chain(&labelled)).await?);
     }
     if let Some(Rows { file, options }) = &labelled {
-        let (model, mut quality) = ScoreCollector::from_model(inspected.clone(), measured);
+        let (model, mut quality) = ScoreCollector::from_model(watched_candidate.clone(), measured);
         quality.set_score_classes(&score_classes.unwrap_or_default());
         let refused = score_file(model, file, options, &mut quality).await;
         let refused = refused.map_err(explain_labels_error)?;
         let wanted = args.min.iter().chain(&args.max);
         wanted.for_each(|limit| report.add(limit.check(&quality, refused.first().as_deref())));
     }
+    // Run rows for the check of finite outputs, if it has seen none yet or no comparison has run `--requests`.
     let mut scored_rows = "the given rows";
     if !finite.has_run() || (live.is_none() && args.requests.is_some()) {
         if args.requests.is_none() {
@@ -274,7 +278,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         }
         let rows = timed_rows(&candidate, rows.as_ref(), logged.as_ref()).await?;
         // A model may reject a synthetic row, which is not a failure.
-        tokio::task::block_in_place(|| rows.into_iter().for_each(|row| drop(inspected.run(row))));
+        tokio::task::block_in_place(|| rows.into_iter().for_each(|row| drop(watched_candidate.run(row))));
     }
     if let Some(failure) = finite.failure(scored_rows) {
         report.add(failure);
@@ -322,12 +326,13 @@ async fn logged_requests(
 ) -> Result<Option<LoggedRows>, CliError> {
     let dropped = compare::dropped_names(server, model, &versions).await?;
     let is_captured = dropped.is_some();
+    let no_condition = None;
     match LoggedRows::fetch(
         server,
         model,
         &versions,
         args.last,
-        None,
+        no_condition,
         REQUESTS_MAX,
         dropped.unwrap_or_default(),
     )
@@ -346,6 +351,7 @@ async fn score_file(
     options: &MapOptions,
     receiver: &mut impl RowReceiver,
 ) -> Result<Arc<Quarantine>, RowsError> {
+    // Any number of bad rows is tolerated, and they are not written to a file.
     let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
     let pipeline = Pipeline { model, options: options.clone() };
     let selection = pipeline.selection(vec![rows.display().to_string()], &[]);
@@ -382,10 +388,10 @@ async fn open(
     report.digest.clone_from(&artifact.sha256);
     artifact.save(pushed)?;
     let pushed = pushed.display().to_string();
-    let typed = model.display().to_string();
+    let typed_path = model.display().to_string();
     let opened =
         LocalScorer::open(ModelFile::at(pushed.as_ref()), runtime_options, pipeline::threads()).await;
-    let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&pushed, &typed)))?;
+    let opened = opened.map_err(|error| CliError::Local(error.to_string().replace(&pushed, &typed_path)))?;
     let samples = match artifact.golden_samples() {
         Some(0) => "has no golden samples".to_owned(),
         Some(samples) => format!("golden samples that it reproduces: {samples}"),
@@ -393,7 +399,7 @@ async fn open(
     };
     report.add(Check::passed("model", samples));
     for warning in opened.model().warnings() {
-        output::note(&format!("warning: {typed}: {warning}"));
+        output::note(&format!("warning: {typed_path}: {warning}"));
         report.add(Check::informational("warning", warning.clone()));
     }
     Ok(Arc::new(opened))
@@ -424,7 +430,7 @@ impl<'a> Rows<'a> {
     }
 }
 
-/// Returns the first rows of the file or else of the log, as a request each.
+/// Returns the first rows of the file or else of the inference log, each as a separate request.
 async fn single_rows(
     model: &Arc<LocalScorer>,
     rows: Option<&Rows<'_>>,

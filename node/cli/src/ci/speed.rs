@@ -30,8 +30,8 @@ pub(super) async fn check(
     report: &mut Report,
 ) -> Result<(), CliError> {
     let models: Vec<Arc<LocalScorer>> = [candidate].into_iter().chain(live).map(Arc::clone).collect();
-    let are_given = args.requests.is_some();
-    let measured = tokio::task::spawn_blocking(move || measure(&models, &rows, are_given)).await;
+    let rows_are_from_user = args.requests.is_some();
+    let measured = tokio::task::spawn_blocking(move || measure(&models, &rows, rows_are_from_user)).await;
     let measured =
         measured.map_err(|error| CliError::Local(format!("the speed cannot be measured: {error}")))?;
     let times = match measured {
@@ -50,21 +50,22 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Blocking. If the rows `are_given` by the user, the first model must score or decline each.
-fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>], are_given: bool) -> Result<Vec<Times>, String> {
+/// Times each model on the rows, blocking the thread. The first model is the candidate. It is an error if the
+/// candidate fails on a row from the user, unless it rejects the row as invalid or declines it on purpose.
+fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>], rows_are_from_user: bool) -> Result<Vec<Times>, String> {
     let mut times = vec![Vec::new(); models.len()];
-    let mut refusal =
+    let mut failure_reason =
         "there are no rows to measure with, and the inputs are too large to generate synthetic ones"
             .to_owned();
-    // A model does not get a row again that it has failed, because each failure may print a traceback.
+    // A row that fails is not sent to that model again, because each failure may print a traceback.
     let mut failures = HashSet::new();
     let started = Instant::now();
     for (round, row) in rows.iter().cycle().take(WARM_UP_RUNS + RUNS_MAX).enumerate() {
         for offset in 0..models.len() {
             // The order rotates, so that no model always runs in the same position.
             let index = (round + offset) % models.len();
-            let attempt = (index, round % rows.len());
-            if failures.contains(&attempt) {
+            let model_and_row = (index, round % rows.len());
+            if failures.contains(&model_and_row) {
                 continue;
             }
             let inputs = row.clone();
@@ -72,11 +73,11 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>], are_given: bool) -
             match models[index].run(inputs) {
                 Ok(_) => times[index].push(run_started.elapsed()),
                 Err(RunFailure::Rows(reason) | RunFailure::Model(reason)) => {
-                    if are_given && index == 0 && !models[index].declines(row.clone()) {
+                    if rows_are_from_user && index == 0 && !models[index].declines(row.clone()) {
                         return Err(format!("the model fails a row of --requests: {reason}"));
                     }
-                    failures.insert(attempt);
-                    refusal = reason;
+                    failures.insert(model_and_row);
+                    failure_reason = reason;
                 }
             }
         }
@@ -91,7 +92,7 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>], are_given: bool) -
         times.sort_unstable();
         Times(times)
     };
-    if times.iter().any(Vec::is_empty) { Err(refusal) } else { Ok(times.into_iter().map(sorted).collect()) }
+    if times.iter().any(Vec::is_empty) { Err(failure_reason) } else { Ok(times.into_iter().map(sorted).collect()) }
 }
 
 impl Times {

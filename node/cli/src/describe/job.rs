@@ -20,7 +20,8 @@ pub async fn describe(server: &str, name: String) -> Result<(), CliError> {
     let request = GetResourceRequest { kind: "Job".to_owned(), name, stale: false };
     let job = resources(server).await?.get_resource(request).await?.into_inner();
     let series = plots::fetch(server, About::Job(job.name.clone())).await;
-    let lines = [lines(&job, Timestamp::now()), plots::section(&series, "")].concat();
+    let no_version = "";
+    let lines = [lines(&job, Timestamp::now()), plots::section(&series, no_version)].concat();
     output::print_line(&lines.join("\n"))
 }
 
@@ -55,6 +56,7 @@ pub fn summary(view: &RunView, now: Timestamp) -> String {
     phrases.join(", ")
 }
 
+/// Lists the job's state, its recent runs, the dates that were not scored, and the parts of the active run.
 fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
     let status: Value = serde_json::from_str(&job.status).unwrap_or_default();
     let text = |name: &str| status[name].as_str().unwrap_or_default();
@@ -70,6 +72,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
         lines.extend([String::new(), format!("it has never run; `starling job run {}` starts it", job.name)]);
         return lines;
     }
+    // Runs that were started on request get two more columns, after the first.
     let has_requested_runs = runs.iter().any(|view| !view.run.asked.is_empty());
     let row = |view: &RunView| {
         let run = &view.run;
@@ -137,6 +140,7 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
 const STREAM_COLUMNS: &[&str] =
     &["node", "partitions", "messages", "per second", "behind", "latency", "dead letters", "waits for"];
 
+/// Describes a part of a streaming job, which has one part per node.
 fn stream_row((node, part): &(String, Partition)) -> Vec<String> {
     let stream = part.stream.clone().unwrap_or_default();
     let partitions: Vec<String> = stream.partitions.iter().map(ToString::to_string).collect();

@@ -74,8 +74,8 @@ pub async fn describe(
         return output::print_document(format, &described);
     }
     let nodes = client.list_nodes(ListRequest::default()).await?.into_inner().nodes;
-    let by = if wanted.is_some() { "version" } else { "as served by version" };
-    let mut lines = vec![format!("model {name}, {by} {}", version.label)];
+    let version_prefix = if wanted.is_some() { "version" } else { "as served by version" };
+    let mut lines = vec![format!("model {name}, {version_prefix} {}", version.label)];
     let ExampleSource { schema, sample, takes_rows } =
         example_request::fetch(server, version, wanted.is_some()).await?;
     lines.extend(section("inputs", input_lines(&schema).into_iter()));
@@ -104,10 +104,10 @@ pub async fn describe(
                 let route_lines = route_text::lines(route);
                 lines.extend(section("route", route_lines.into_iter()));
             }
-            let back =
+            let rollback_lines =
                 model.rollback.iter().flat_map(|it| [rollback::summary(it), rollback::command(name, it)]);
-            lines.extend(section("rollback", back));
-            lines.extend(section("capture", unknown_names(server, &model).await.into_iter()));
+            lines.extend(section("rollback", rollback_lines));
+            lines.extend(section("capture", unknown_field_warnings(server, &model).await.into_iter()));
         }
         Some(_) => lines.extend(section("version", facts(&model, version).into_iter())),
     }
@@ -134,7 +134,7 @@ pub async fn describe(
     output::print_line(&lines.join("\n"))
 }
 
-/// Counts the requests that each version's own code has declined. Empty if there are none, or they are not known.
+/// Counts the requests that each version's own code has declined. Empty if there are none, or the call fails.
 async fn declined_lines(server: &str, model: &str, versions: &[Version]) -> Vec<String> {
     let Ok(mut client) = admin(server).await else { return Vec::new() };
     let routes = client.list_routes(ListRequest { model: model.to_owned(), stale: false }).await;
@@ -149,7 +149,7 @@ async fn declined_lines(server: &str, model: &str, versions: &[Version]) -> Vec<
 }
 
 /// Warns of unknown field names in the model's inference logging configuration, if the user may read it.
-async fn unknown_names(server: &str, model: &Model) -> Vec<String> {
+async fn unknown_field_warnings(server: &str, model: &Model) -> Vec<String> {
     let request =
         GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.name.clone(), stale: false };
     let Ok(mut client) = resources(server).await else { return Vec::new() };
@@ -215,6 +215,7 @@ fn input_lines(schema: &RequestSchema) -> Vec<String> {
     lines
 }
 
+/// Lists the inputs whose values the server looks up, each with its source.
 fn looked_up_lines(schema: &RequestSchema) -> impl Iterator<Item = String> {
     schema.fields.iter().filter_map(|field| {
         let source = field.looked_up.as_ref()?;
@@ -291,8 +292,8 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
 /// Names the engine of each version that reports one. `only` selects a single version.
 fn engine_lines(model: &Model, only: Option<&Version>) -> Vec<String> {
     let versions = only.map_or(&model.versions[..], std::slice::from_ref);
-    let trees = versions.iter().filter(|version| !version.engine.is_empty());
-    trees.map(|version| format!("{}: {}", version.label, version.engine)).collect()
+    let with_engine = versions.iter().filter(|version| !version.engine.is_empty());
+    with_engine.map(|version| format!("{}: {}", version.label, version.engine)).collect()
 }
 
 /// Describes why versions are not batched, and how to change that. `only` selects a single version.

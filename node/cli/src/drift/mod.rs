@@ -104,11 +104,11 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
         (Some(table), _) => match with_table(server, table, &args, periods).await? {
             Some(response) => response,
             None => {
-                let nothing = json!({ "drifted": null, "columns": [], "left_out": [] });
+                let empty_report = json!({ "drifted": null, "columns": [], "left_out": [] });
                 return args
                     .output
                     .document()
-                    .map_or(Ok(()), |format| output::print_document(format, &nothing));
+                    .map_or(Ok(()), |format| output::print_document(format, &empty_report));
             }
         },
         (None, Some(against)) => with_earlier_period(server, against, &args, periods).await?,
@@ -138,6 +138,7 @@ async fn compare(server: &str, args: DriftArgs) -> Result<(), CliError> {
     }
 }
 
+/// Summarizes `table` as a reference, stores it unless `--no-save` is given, and compares logged rows with it.
 /// Returns `None` if the reference was stored and there is nothing to compare with it yet.
 async fn with_table(
     server: &str,
@@ -160,7 +161,7 @@ async fn with_table(
     }
 }
 
-/// Without `reference`, the node uses the stored one.
+/// Asks the node to compare logged rows with `reference`, or with the stored reference if that is `None`.
 async fn with_reference(
     server: &str,
     reference: Option<&DriftReference>,
@@ -194,10 +195,11 @@ async fn with_reference(
 }
 
 async fn logged_outputs(server: &str, model: &str) -> Result<LoggedOutputs, CliError> {
-    let mut outputs = LoggedOutputs::new(reference::redacted_names(server, model, true).await?);
-    // The log can be read without a quorum, and after its model was deleted.
+    // The inference log can be read without a quorum and after its model was deleted, so these reads allow both.
+    let stale = true;
+    let mut outputs = LoggedOutputs::new(reference::redacted_names(server, model, stale).await?);
     let models =
-        match admin(server).await?.list_models(ListRequest { model: model.to_owned(), stale: true }).await {
+        match admin(server).await?.list_models(ListRequest { model: model.to_owned(), stale }).await {
             Err(status) if status.code() == Code::NotFound => Vec::new(),
             response => response?.into_inner().models,
         };
@@ -210,7 +212,7 @@ async fn logged_outputs(server: &str, model: &str) -> Result<LoggedOutputs, CliE
     Ok(outputs)
 }
 
-/// Compares by SQL, so it works with the nodes of every release.
+/// Compares the recent period with an earlier one. It uses SQL queries, so it works with the nodes of every release.
 async fn with_earlier_period(
     server: &str,
     against: Duration,
@@ -233,13 +235,13 @@ async fn with_earlier_period(
         query,
     };
     let end = periods.until_us.unwrap_or_else(|| Timestamp::now().as_microsecond());
-    let parts = periods.every.map(|every| every.for_drift(args.last, end, &periods.zone)).transpose();
-    let parts = parts.map_err(|error| CliError::Local(format!("--every: {error}")))?.unwrap_or_default();
+    let subperiods = periods.every.map(|every| every.for_drift(args.last, end, &periods.zone)).transpose();
+    let subperiods = subperiods.map_err(|error| CliError::Local(format!("--every: {error}")))?.unwrap_or_default();
     let until_us = periods.until_us.or_else(|| periods.every.map(|_| end));
     let before = SqlPeriod::before(until_us, against, args.last);
     let recent = SqlPeriod::before(until_us, args.last, Duration::ZERO);
     let mut response =
-        Box::pin(logged.against_period(&before, &recent, &parts, &args.declared())).await?.into_response();
+        Box::pin(logged.against_period(&before, &recent, &subperiods, &args.declared())).await?.into_response();
     if let Some(unknown) =
         ignored.iter().find(|name| !response.left_out.keys().any(|column| names_column(name, column)))
     {

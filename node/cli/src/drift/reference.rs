@@ -58,7 +58,7 @@ pub(super) struct TableArgs {
     csv: Vec<(String, String)>,
 }
 
-/// `version` is empty for the one with the most traffic.
+/// Builds the drift reference of a version from `table`. An empty `version` selects the one with the most traffic.
 pub(super) async fn summarize(
     server: &str,
     model: &str,
@@ -75,7 +75,8 @@ pub(super) async fn summarize(
     let mut inputs =
         table_request::input_columns(&signature).into_iter().map(allow_missing_values).collect::<Vec<_>>();
     add_categories(server, ModelSampleRequest { model: model.to_owned(), ordinal }, &mut inputs).await?;
-    let redaction_rules = redacted_names(server, model, false).await?;
+    let stale = false;
+    let redaction_rules = redacted_names(server, model, stale).await?;
     let redacted = names::matching(&redaction_rules, inputs.iter().map(|input| input.name.as_str()));
     let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
     let mut read = read(table, &inputs, is_redacted, args, declared_columns).await?;
@@ -151,9 +152,11 @@ pub async fn check_reference(table: &str) -> Result<(), CliError> {
     }
 }
 
-/// Stores the summary of a table whose columns need no options. It ignores the same inputs as the model's newest reference.
+/// Summarizes a table with the default options and stores it as the reference of the version `label`. Inputs that
+/// the model's newest reference ignores are ignored again.
 pub async fn set_reference(server: &str, model: &str, label: &str, table: &str) -> Result<(), CliError> {
-    let stored = resource::all(&mut resources(server).await?, DriftReference::NAME.to_owned(), false).await?;
+    let stale = false;
+    let stored = resource::all(&mut resources(server).await?, DriftReference::NAME.to_owned(), stale).await?;
     let newest = stored
         .iter()
         .filter_map(|found| Some((found.revision, spec::<DriftReference>(&found.document)?)))
@@ -171,9 +174,9 @@ pub(super) async fn store(server: &str, reference: &DriftReference) -> Result<()
         ..PutResourceRequest::default()
     };
     let stored = resources(server).await?.put_resource(request).await?.into_inner();
-    let happened = if stored.changed { "stored" } else { "unchanged" };
+    let outcome = if stored.changed { "stored" } else { "unchanged" };
     output::note(&format!(
-        "drift reference of {} {}: {happened} ({})",
+        "drift reference of {} {}: {outcome} ({})",
         reference.model,
         reference.version,
         reference.summary()
@@ -206,7 +209,8 @@ fn allow_missing_values(input: ColumnSpec) -> ColumnSpec {
     ColumnSpec { takes_gaps: input.element != Element::Bool, ..input }
 }
 
-/// Only the categories show whether a cell such as `NA` was a missing value when the model was trained.
+/// Adds the categories that the model knows to `inputs`. They are needed to tell whether a cell such as `NA` was a
+/// category or a missing value when the model was trained.
 async fn add_categories(
     server: &str,
     version: ModelSampleRequest,
@@ -239,7 +243,7 @@ async fn add_categories(
 /// Reports the columns that are compared as text, embeddings, images or files. The others are numbers or
 /// categories.
 fn note_on_kinds(reference: &DriftReference) {
-    for (kind, words) in [
+    for (kind, description) in [
         (ColumnKind::Text, "free text (--categorical compares the values themselves)"),
         (ColumnKind::Embedding, "embeddings"),
         (ColumnKind::Image, "images"),
@@ -252,7 +256,7 @@ fn note_on_kinds(reference: &DriftReference) {
             .map(|(name, _)| name.as_str())
             .peekable();
         if names.peek().is_some() {
-            output::note(&format!("{}: compared as {words}", plan::listed(names)));
+            output::note(&format!("{}: compared as {description}", plan::listed(names)));
         }
     }
 }
@@ -290,6 +294,7 @@ async fn read(
     source.notes().iter().for_each(|note| output::note(note));
     let wanted: Vec<ColumnSpec> = inputs.iter().filter(|input| !is_redacted(input)).cloned().collect();
     let planned = |inputs: &[ColumnSpec]| plan::plan(&source.columns(), inputs, &options);
+    // Map all inputs and then remove the redacted ones. If that fails, the table may lack them, so retry without.
     let mapping = match planned(inputs) {
         Ok(Mapping { feeds, kept }) => {
             let feeds = feeds.into_iter().zip(inputs).filter(|(_, input)| !is_redacted(input));
@@ -329,7 +334,7 @@ fn display_name(table: &str) -> String {
     path.rsplit(['/', '@']).next().unwrap_or_default().chars().take(200).collect()
 }
 
-/// Rules for which values a reference stores by name.
+/// Decides which category values a reference stores in plain text rather than as hashes (digests).
 struct NamingRules<'a> {
     /// The model's inputs, including the categories that it knows.
     inputs: &'a [ColumnSpec],
@@ -338,8 +343,8 @@ struct NamingRules<'a> {
     has_digests: bool,
 }
 
-/// Adds the summaries with as many bins as fit into a resource. Returns the columns with values that can be neither named
-/// nor hashed.
+/// Adds a summary of each column, reducing the number of bins until the reference fits into a resource. Returns the
+/// columns with values that may not be stored in plain text, and cannot be hashed until all nodes are upgraded.
 fn add_columns(
     reference: &mut DriftReference,
     table: &TableInputs,

@@ -62,8 +62,9 @@ fn document(response: &DriftResponse, periods: &ReportPeriods) -> Value {
         entry
     };
     let left_out = response.left_out.iter().map(|(name, reason)| json!({ "column": name, "reason": reason }));
+    let at_least_half_drifted = 2 * drifted(columns) >= columns.len() && !columns.is_empty();
     let mut report = json!({
-        "drifted": 2 * drifted(columns) >= columns.len() && !columns.is_empty(),
+        "drifted": at_least_half_drifted,
         "columns": columns.iter().map(column).collect::<Vec<_>>(),
         "left_out": left_out.collect::<Vec<_>>(),
     });
@@ -92,7 +93,7 @@ fn document(response: &DriftResponse, periods: &ReportPeriods) -> Value {
     report
 }
 
-/// The lines of the whole time range have no times.
+/// Prints a line per column for the whole time range, with empty `from` and `until`, and then for each period.
 fn csv(response: &DriftResponse, periods: &ReportPeriods) -> Result<(), CliError> {
     let overall = ([String::new(), String::new()], response.rows, &response.columns);
     let parts = response.periods.iter().map(|part| {
@@ -201,6 +202,7 @@ fn table(response: &DriftResponse, model: &str) -> Vec<String> {
     lines
 }
 
+/// Whether the score is a distance, where high values mean drift, rather than a p-value, where low ones do.
 fn is_distance(column: &ColumnDrift) -> bool {
     column.measure.ends_with("distance")
 }

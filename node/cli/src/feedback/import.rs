@@ -111,8 +111,9 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
         // A batch is read only when it is sent, because the file may be larger than memory.
         let batch = next_batch(&mut items, &mut summary).await;
         let keys = batch.as_ref().ok().map(Batch::keys).filter(|keys| !keys.is_empty());
-        // A correction must arrive after the label that it replaces. After the last batch, all responses are
-        // awaited.
+        // A batch waits for a free slot and for earlier batches about the same predictions, so that a correction
+        // arrives after the label that it replaces. `keys` is `None` at the end of the file or after a read error;
+        // then all responses are awaited.
         let must_wait = |sent: &VecDeque<HashSet<String>>| match &keys {
             Some(keys) => sent.len() >= REQUESTS_AT_ONCE || sent.iter().any(|sent| !sent.is_disjoint(keys)),
             None => true,
@@ -128,7 +129,7 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
                 keys_in_flight.push_back(keys);
                 sending.push_back(send(client.clone(), batch, &args));
             }
-            (last, _) => break last.map(drop),
+            (end_or_error, _) => break end_or_error.map(drop),
         }
     };
     progress.finish_and_clear();

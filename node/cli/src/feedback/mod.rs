@@ -97,6 +97,7 @@ struct FeedbackValueArgs {
 }
 
 impl FeedbackValueArgs {
+    /// Returns the value, label or flag in its protobuf form, or `None` for `--retract`.
     fn into_value(self) -> Option<Said> {
         match self {
             Self { value: Some(value), .. } => Some(Said::Value(value)),
@@ -144,7 +145,7 @@ fn describe(result: &FeedbackResult) -> String {
     }
 }
 
-/// Returns the name that metrics and REST use, except where that name would make a success read like a failure.
+/// Returns the verdict's name in metrics and REST. `NotInExperiment` is reworded, so that it reads as a success.
 fn name(verdict: FeedbackVerdict) -> &'static str {
     match verdict {
         FeedbackVerdict::Unspecified => "unspecified",

@@ -50,10 +50,11 @@ impl TableItems {
         let mapped = map.iter().filter(|(_, field)| STRING_FIELDS.contains(&field.as_str()));
         let texts =
             mapped.map(|(column, _)| column.to_lowercase()).chain(STRING_FIELDS.map(str::to_owned)).collect();
+        // The first line of a CSV file is always its header.
         let csv = CsvFormatOptions::new([("names", "yes")]).map_err(CliError::Local)?;
         let selection = Selection { from: vec![from], texts, csv, ..Selection::default() };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
-        let source = Source::open(&selection, Arc::clone(&quarantine)).await.map_err(local)?;
+        let source = Source::open(&selection, Arc::clone(&quarantine)).await.map_err(local_error)?;
         let columns: Vec<String> = source.columns().iter().map(|column| column.name().clone()).collect();
         let fields = fields_of(&columns, map).map_err(|reason| unreadable(&reason))?;
         let (read, ignored): (Vec<String>, Vec<String>) =
@@ -61,13 +62,13 @@ impl TableItems {
         if !ignored.is_empty() {
             output::note(&format!("ignoring these columns: {}", ignored.join(", ")));
         }
-        let rows = JsonRows::new(source, &read).await.map_err(local)?;
+        let rows = JsonRows::new(source, &read).await.map_err(local_error)?;
         Ok(Self { rows, fields, defaults, quarantine, _spooled: spooled })
     }
 
     /// Returns `None` at the end.
     pub(super) async fn read(&mut self) -> Result<Option<LocatedItem>, CliError> {
-        let Some((origin, row)) = self.rows.next().await.map_err(local)? else { return Ok(None) };
+        let Some((origin, row)) = self.rows.next().await.map_err(local_error)? else { return Ok(None) };
         let cell = |(column, field): &(String, &'static str)| {
             let value = row.get(column).filter(|value| !value.is_null() && *value != "")?;
             let (field, value) = as_in_json(field, value.clone());
@@ -84,12 +85,13 @@ impl TableItems {
         Ok(Some(LocatedItem { location: format!("{} {}", origin.unit, origin.number), item }))
     }
 
+    /// Returns the number of rows that could not be read and a description of the first, if there are any.
     pub(super) fn unreadable(&self) -> Option<(u64, String)> {
         Some((self.quarantine.count(), self.quarantine.first()?))
     }
 }
 
-fn local(error: starling_rows::RowsError) -> CliError {
+fn local_error(error: starling_rows::RowsError) -> CliError {
     CliError::Local(error.to_string())
 }
 
@@ -114,6 +116,7 @@ fn fields_of(columns: &[String], map: &[(String, String)]) -> Result<Vec<(String
             .ok_or_else(|| format!("--map: there is no column '{column}'; there are {listed}"))?;
         fields.push((found, field));
     }
+    // Match the remaining fields by name. If `--map` sets one of the `OUTCOMES`, the other two are not looked for.
     let mapped = fields.clone();
     for field in all() {
         let is_replaced =
@@ -134,8 +137,9 @@ fn fields_of(columns: &[String], map: &[(String, String)]) -> Result<Vec<(String
     Ok(fields)
 }
 
-/// Returns the field and the value that a cell would have in JSON. Tables are less strict about types: 1 may be true,
-/// 2.0 a row, and a time without a zone is in UTC.
+/// Returns the field and the value that a cell would have in JSON. Tables are less strict about types: a flag may be 1,
+/// a row index may be 2.0, and a time without a zone is in UTC. The field may change too: a `value` that is plain
+/// text becomes a `label`, and a boolean `label` becomes a `flag`.
 fn as_in_json(field: &'static str, value: Value) -> (&'static str, Value) {
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let number = text.trim().parse::<f64>().ok().filter(|number| number.is_finite());
@@ -160,7 +164,7 @@ fn as_in_json(field: &'static str, value: Value) -> (&'static str, Value) {
     (field, converted.unwrap_or(value))
 }
 
-/// Returns `None` unless the text is a date, or a time without a zone.
+/// Converts a date, or a time without a zone, to a UTC timestamp. Returns `None` for any other text.
 fn in_utc(text: &str) -> Option<String> {
     if text.parse::<jiff::Timestamp>().is_ok() {
         return None;

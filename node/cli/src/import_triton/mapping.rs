@@ -1,5 +1,5 @@
 //! Maps a model's `config.pbtxt` to Starling's settings, with a note about everything that has no
-//! counterpart. Pure.
+//! counterpart. It does no I/O.
 
 use starling_proto::admin::{BatchingSettings, DeviceKind, VersionSettings};
 
@@ -76,7 +76,7 @@ pub fn map(fields: &[TextField]) -> Result<MappedConfig, ImportError> {
     for field in fields {
         mapping.top_level(field)?;
     }
-    mapping.order_of_outputs(fields);
+    mapping.note_output_order(fields);
     Ok(mapping.finish())
 }
 
@@ -93,8 +93,9 @@ struct Mapping {
     groups: Vec<DeviceKind>,
     allows_timeouts: bool,
     notes: Vec<ImportNote>,
-    /// Index of the first note about the message that is being read.
-    notes_of_message: usize,
+    /// Index in `notes` at which the latest `instance_group`, `input` or `output` section starts. Duplicate notes
+    /// are looked for only from there on.
+    section_notes_start: usize,
 }
 
 impl Mapping {
@@ -168,15 +169,14 @@ impl Mapping {
             settings,
             file_name: self.file_name.unwrap_or_else(|| FILE_NAME.to_owned()),
             policy: self.policy.unwrap_or(VersionPolicy::Latest(1)),
-            // Triton accepts only a timeout that is shorter than the default. Without a default it accepts
-            // none.
+            // Triton honors a client's timeout only if the model has a default timeout, which it can only shorten.
             honors_timeouts: self.allows_timeouts && settings.queue_timeout_us > 0,
             notes,
         }
     }
 
     fn instance_group(&mut self, group: &TextField) -> Result<(), ImportError> {
-        self.notes_of_message = self.notes.len();
+        self.section_notes_start = self.notes.len();
         let mut count = 1;
         let mut kind = DeviceKind::Any;
         for field in group.value.fields() {
@@ -288,7 +288,7 @@ impl Mapping {
 
     /// Starling reads names, types and shapes from the model itself. All other fields get a note.
     fn tensor(&mut self, tensor: &TextField) {
-        self.notes_of_message = self.notes.len();
+        self.section_notes_start = self.notes.len();
         let name = tensor.value.fields().iter().find(|field| field.name == "name");
         let name = name.and_then(|name| name.value.scalar()).unwrap_or_default();
         for field in tensor.value.fields() {
@@ -312,7 +312,7 @@ impl Mapping {
     }
 
     /// Adds a note if the order of the outputs changes, because clients may take outputs by position.
-    fn order_of_outputs(&mut self, fields: &[TextField]) {
+    fn note_output_order(&mut self, fields: &[TextField]) {
         let name = |output: &TextField| {
             output.value.fields().iter().find(|field| field.name == "name").and_then(text)
         };
@@ -343,8 +343,8 @@ impl Mapping {
 
     /// Adds a note. If several elements of a list have the same problem, only the first gets one.
     fn note(&mut self, at: &TextField, field: &str, text: &str) {
-        let message_notes = self.notes.get(self.notes_of_message..).unwrap_or_default();
-        if !message_notes.iter().any(|note| note.field == field && note.text == text) {
+        let section_notes = self.notes.get(self.section_notes_start..).unwrap_or_default();
+        if !section_notes.iter().any(|note| note.field == field && note.text == text) {
             self.notes.push(ImportNote { line: at.line, field: field.to_owned(), text: text.to_owned() });
         }
     }

@@ -22,6 +22,7 @@ use super::route::print_notice;
 use super::wait_ready::wait_until_ready;
 use super::{CliError, duration, output};
 
+/// 100% of the traffic, in parts per million.
 const TOTAL_PPM: u32 = 1_000_000;
 
 #[derive(Debug, Args)]
@@ -45,7 +46,7 @@ struct Summary {
     warnings: usize,
     failed: usize,
     /// Models whose queue had no limit in Triton.
-    without_limit: Vec<String>,
+    without_queue_limit: Vec<String>,
     /// Models for which Triton ignored the timeouts of clients.
     without_timeouts: Vec<String>,
 }
@@ -62,7 +63,7 @@ pub async fn run(server: &str, args: ImportTritonArgs) -> Result<(), CliError> {
     let mut client = if args.dry_run { None } else { Some(admin(server).await?) };
     let mut summary = Summary::default();
     for candidate in &candidates {
-        let plan = match accepted(candidate) {
+        let plan = match checked_plan(candidate) {
             Ok(plan) => plan,
             Err(reason) => {
                 summary.failed += 1;
@@ -75,7 +76,7 @@ pub async fn run(server: &str, args: ImportTritonArgs) -> Result<(), CliError> {
         let pushed = match &mut client {
             Some(client) => push(client, candidate, plan, args.timeout, &mut summary.warnings).await,
             None => {
-                summary.warnings += warn_of_numbers(candidate, plan);
+                summary.warnings += warn_of_renumbering(candidate, plan);
                 Ok(())
             }
         };
@@ -97,7 +98,7 @@ impl Summary {
         self.models += 1;
         self.versions += plan.versions.len();
         if plan.mapped.settings.max_queue == 0 {
-            self.without_limit.push(candidate.name.clone());
+            self.without_queue_limit.push(candidate.name.clone());
         }
         if !plan.mapped.honors_timeouts {
             self.without_timeouts.push(candidate.name.clone());
@@ -108,10 +109,10 @@ impl Summary {
     /// they are printed once, not for each model.
     fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
-        if !self.without_limit.is_empty() {
+        if !self.without_queue_limit.is_empty() {
             notes.push(format!(
                 "Triton bounds a queue only where max_queue_size is set; here the nodes' `max_queue` and `max_queue_time` hold for {}",
-                self.without_limit.join(", ")
+                self.without_queue_limit.join(", ")
             ));
         }
         if !self.without_timeouts.is_empty() {
@@ -127,7 +128,7 @@ impl Summary {
 }
 
 /// Returns the plan for a model, or the reason why the cluster would refuse it.
-fn accepted(candidate: &Candidate) -> Result<&ImportPlan, String> {
+fn checked_plan(candidate: &Candidate) -> Result<&ImportPlan, String> {
     let plan = candidate.plan.as_ref().map_err(String::clone)?;
     acceptance::check(&candidate.name, plan).map(|()| plan)
 }
@@ -141,15 +142,15 @@ fn warn(candidate: &Candidate, plan: &ImportPlan) -> usize {
     plan.mapped.notes.len()
 }
 
-/// Warns of versions that would get other numbers in a cluster without the model. Only for dry runs, which do
-/// not contact the cluster.
-fn warn_of_numbers(candidate: &Candidate, plan: &ImportPlan) -> usize {
+/// Warns of versions whose ordinal in Starling would differ from their number in Triton, and counts the warnings.
+/// It is for dry runs, which do not contact the cluster, so it assumes that the model is new.
+fn warn_of_renumbering(candidate: &Candidate, plan: &ImportPlan) -> usize {
     let numbered = (1..).zip(&plan.versions);
-    numbered.map(|(ordinal, version)| warn_of_number(&candidate.name, version.number, ordinal)).sum()
+    numbered.map(|(ordinal, version)| warn_if_renumbered(&candidate.name, version.number, ordinal)).sum()
 }
 
-fn warn_of_number(model: &str, number: u64, ordinal: u64) -> usize {
-    let warning = other_number(number, ordinal);
+fn warn_if_renumbered(model: &str, number: u64, ordinal: u64) -> usize {
+    let warning = renumbering_warning(number, ordinal);
     if let Some(warning) = &warning {
         output::note(&format!("warning: {model}: {warning}"));
     }
@@ -157,7 +158,7 @@ fn warn_of_number(model: &str, number: u64, ordinal: u64) -> usize {
 }
 
 /// Starling numbers versions in the order of their upload, so the numbers differ if Triton's have gaps.
-fn other_number(number: u64, ordinal: u64) -> Option<String> {
+fn renumbering_warning(number: u64, ordinal: u64) -> Option<String> {
     let label = label(number);
     (number != ordinal).then(|| {
         format!(
@@ -198,14 +199,15 @@ async fn push(
     let mut is_changed = false;
     for version in &plan.versions {
         let label = label(version.number);
-        let artifact = LocalArtifact::read(&version.file, &[])?;
+        let no_golden_samples = [];
+        let artifact = LocalArtifact::read(&version.file, &no_golden_samples)?;
         let answer = upload(client, name, &label, plan.mapped.settings, &artifact).await?;
         is_changed |= answer.changed;
         *warnings += usize::from(!answer.notice.is_empty());
         wait_until_ready(client, name, &label, timeout).await?;
         let done = if answer.changed { "is ready" } else { "was there already and is ready" };
         output::print_done(&format!("  {label} {done}"))?;
-        *warnings += warn_of_number(name, version.number, answer.ordinal);
+        *warnings += warn_if_renumbered(name, version.number, answer.ordinal);
     }
     // If the import brought nothing new, the route stays as it is, because somebody may have changed it
     // since.
@@ -295,8 +297,8 @@ mod tests {
 
     #[test]
     fn a_version_that_gets_another_number_is_named_with_its_label() {
-        assert_eq!(other_number(1, 1), None);
-        let warning = other_number(3, 2).unwrap_or_default();
+        assert_eq!(renumbering_warning(1, 1), None);
+        let warning = renumbering_warning(3, 2).unwrap_or_default();
         assert!(warning.starts_with("version 3 has number 2 here"), "{warning}");
         assert!(warning.contains("model_version \"3\" must request \"v3\" instead"), "{warning}");
     }

@@ -1,5 +1,5 @@
 //! Parses Protobuf's text format, in which `config.pbtxt` is written. The tree keeps every field with its
-//! line, known or not, so that fields that are not carried over can be named.
+//! line, known or not, so that the import can warn of each field that it ignores.
 
 /// Deepest nesting of messages.
 const DEPTH_MAX: u32 = 32;
@@ -82,7 +82,7 @@ impl Parser<'_> {
     fn field(&mut self, fields: &mut Vec<TextField>, depth: u32) -> Result<(), SyntaxError> {
         let line = self.line;
         let name = self.name()?;
-        let colon = self.eat(':');
+        let has_colon = self.eat(':');
         match self.peek() {
             Some('[') => {
                 self.eat('[');
@@ -99,7 +99,7 @@ impl Parser<'_> {
                 let value = self.value(depth)?;
                 fields.push(TextField { name, line, value });
             }
-            Some(_) if colon => {
+            Some(_) if has_colon => {
                 let value = self.value(depth)?;
                 fields.push(TextField { name, line, value });
             }
@@ -137,6 +137,7 @@ impl Parser<'_> {
                 Ok(TextValue::Message(fields))
             }
             Some('"' | '\'') => {
+                // Adjacent strings are concatenated.
                 let mut text = self.quoted()?;
                 while matches!(self.peek(), Some('"' | '\'')) {
                     text.push_str(&self.quoted()?);
@@ -223,8 +224,8 @@ impl Parser<'_> {
     }
 }
 
-/// Reads the escape after a backslash, and returns its length. `\157` and `\x6f` are bytes, several of which
-/// may form one character.
+/// Decodes the escape after a backslash into `text`, and returns how many bytes of `escape` it has read. Octal and
+/// hexadecimal escapes (`\157`, `\x6f`) stand for single bytes, several of which may form one character.
 fn unescape(escape: &str, text: &mut Vec<u8>) -> Option<usize> {
     let letter = escape.chars().next()?;
     let digits = escape.get(1..).unwrap_or_default();

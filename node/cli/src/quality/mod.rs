@@ -22,7 +22,7 @@ use super::output;
 use super::report_options::{PeriodArgs, ReportFormat, ReportPeriods, too_old};
 
 /// The metrics that the tables of periods and segments show without `--metric` or `-o wide`.
-const HEADLINE: [&str; 5] = ["auc", "accuracy", "mae", "rmse", "bias"];
+const HEADLINE_METRICS: [&str; 5] = ["auc", "accuracy", "mae", "rmse", "bias"];
 /// Segments that are shown without `-o wide`.
 const SEGMENTS_MAX: usize = 20;
 const UNKNOWN: &str = "unknown";
@@ -81,6 +81,7 @@ pub async fn run(server: &str, args: QualityArgs) -> Result<(), CliError> {
     });
     request.set_timeout(timeout);
     let response = admin(server).await?.quality(request).await?.into_inner();
+    // An older node silently ignores options that it does not know, so check that the response reflects them.
     if periods.until_us.is_some_and(|until| response.until_unix_us > until) {
         return Err(too_old("--until"));
     }
@@ -129,7 +130,7 @@ fn lines(
         [] => names
             .iter()
             .copied()
-            .filter(|name| is_wide || HEADLINE.contains(name) || Metric::named(name).is_none())
+            .filter(|name| is_wide || HEADLINE_METRICS.contains(name) || Metric::named(name).is_none())
             .collect(),
         chosen => chosen.iter().map(String::as_str).collect(),
     };
@@ -187,7 +188,7 @@ fn versions(versions: &[QualityGroup], names: &[&str]) -> Vec<String> {
     lines
 }
 
-/// The metrics of each class against all others.
+/// Returns a table with the one-vs-rest metrics of each class.
 fn classes(versions: &[QualityGroup], is_wanted: bool) -> Vec<String> {
     let names = ["precision", "recall", "f1", "auc", "averagePrecision"];
     let mut rows = Vec::new();
@@ -227,11 +228,11 @@ fn reasons<'a>(subject: &str, metrics: impl IntoIterator<Item = &'a QualityMetri
 
 fn segments(response: &QualityResponse, visible: &[&str], is_wide: bool) -> Vec<String> {
     let segments = &response.segments;
-    let first = visible.first().copied().unwrap_or_default();
+    let sort_metric = visible.first().copied().unwrap_or_default();
     let badness = |segment: &QualityGroup| {
-        let value = find(segment, first).and_then(|metric| metric.value);
+        let value = find(segment, sort_metric).and_then(|metric| metric.value);
         value
-            .zip(find_metric(response, first))
+            .zip(find_metric(response, sort_metric))
             .map_or(f64::NEG_INFINITY, |(value, metric)| metric.ideal().loss(value))
     };
     let mut worst_first = Vec::from_iter(segments);
@@ -311,12 +312,13 @@ fn differences(comparison: &QualityComparison, metrics: &[QualityDifference]) ->
         let better = if metric.better.is_empty() { "-" } else { &metric.better };
         vec![metric.name.clone(), one, other, difference, better.to_owned()]
     }));
+    // The first row replaces the header, which would print the version labels in upper case.
     let mut lines = output::table_lines(&[""; 5], rows).split_off(1);
     lines.extend(reasons("difference", metrics.iter().filter_map(|metric| metric.difference.as_ref())));
     lines
 }
 
-/// Such as `0.912 (0.894 to 0.930)`. The three numbers have the same number of decimals.
+/// Formats a metric with its confidence interval, such as `0.912 (0.894 to 0.930)`.
 fn estimate(metric: Option<&QualityMetric>) -> String {
     match metric {
         Some(QualityMetric { value: Some(value), low: Some(low), high: Some(high), .. }) => {

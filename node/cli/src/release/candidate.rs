@@ -36,7 +36,10 @@ pub(super) struct Candidate {
     _folder: TempDir,
 }
 
-/// The files of the live version that the candidate gets.
+/// The label to pass when the node should not compare the artifact with a particular version.
+const NO_COMPARISON: &str = "";
+
+/// The files that the candidate inherits from the live version: its sample (example rows) and its options.
 #[derive(Clone, Default)]
 struct InheritedFiles {
     sample: Option<PathBuf>,
@@ -71,12 +74,12 @@ impl InheritedFiles {
         Self { options: self.options.and_then(|options| options.without(key)), ..self }
     }
 
-    fn without_names(self) -> Self {
+    fn without_feature_names(self) -> Self {
         Self { sample: None, ..self.without(OptionKey::Columns) }
     }
 }
 
-fn local(error: impl std::fmt::Display) -> CliError {
+fn comparison_error(error: impl std::fmt::Display) -> CliError {
     CliError::Local(format!("the model cannot be compared with the live version: {error}"))
 }
 
@@ -95,16 +98,16 @@ impl Candidate {
         let copy =
             push_from::local_model_or_steps(&args.source, &args.version.all_options(), args.trust_code)
                 .await?;
-        let folder = tempfile::tempdir().map_err(local)?;
+        let folder = tempfile::tempdir().map_err(comparison_error)?;
         let builder = CandidateBuilder { server, args, settings, copy: &copy, folder: folder.path() };
         let mut inherited_files = InheritedFiles::default();
         let mut live_files = None;
         let mut is_sample_dropped = false;
         if let Some(live) = live {
-            let (files, offered) = builder.inheritable_files(live).await?;
-            inherited_files = Box::pin(builder.confirmed(offered.clone(), live, &files)).await?;
+            let (files, inheritable) = builder.inheritable_files(live).await?;
+            inherited_files = Box::pin(builder.keep_applicable(inheritable.clone(), live, &files)).await?;
             live_files = Some(files);
-            is_sample_dropped = offered.sample != inherited_files.sample;
+            is_sample_dropped = inheritable.sample != inherited_files.sample;
         }
         let artifact = builder.artifact(&inherited_files)?;
         let mut unknown =
@@ -162,10 +165,10 @@ impl CandidateBuilder<'_> {
     async fn inheritable_files(&self, live: &Version) -> Result<(ModelFiles, InheritedFiles), CliError> {
         let Self { args, copy, .. } = self;
         let live_file = self.folder.join("live");
-        pull::download(self.server, &args.model, &live.label, &mut File::create(&live_file).map_err(local)?)
+        pull::download(self.server, &args.model, &live.label, &mut File::create(&live_file).map_err(comparison_error)?)
             .await?;
-        let (files, sample) = ModelFiles::read(&live_file, Some(self.folder)).map_err(local)?;
-        // A tar is sent as it is.
+        let (files, sample) = ModelFiles::read(&live_file, Some(self.folder)).map_err(comparison_error)?;
+        // Nothing is inherited with `--default-settings`, or by a tar, which is sent as it is.
         if args.default_settings || copy.path.is_file() && is_bundle(&copy.path).unwrap_or(false) {
             return Ok((files, InheritedFiles::default()));
         }
@@ -183,32 +186,33 @@ impl CandidateBuilder<'_> {
         let own_file_wins =
             copy.source.is_none() || live.origin.as_ref().is_some_and(|it| is_unmodified(&it.fingerprint));
         let options = (!files.options.is_empty()).then(|| LiveOptions::read(&live_file, own_file_wins));
-        Ok((files, InheritedFiles { sample, options: options.transpose().map_err(local)?.flatten() }))
+        Ok((files, InheritedFiles { sample, options: options.transpose().map_err(comparison_error)?.flatten() }))
     }
 
-    /// Removes the inherited options that do not apply to the new file.
-    async fn confirmed(
+    /// Removes the inherited options that do not apply to the new file. Options that are settings always apply.
+    /// Options that are facts describe the live version's model file, and must be checked against the new one.
+    async fn keep_applicable(
         &self,
-        offered: InheritedFiles,
+        inheritable: InheritedFiles,
         live: &Version,
         live_files: &ModelFiles,
     ) -> Result<InheritedFiles, CliError> {
-        if offered.sample.is_none() && !offered.options.as_ref().is_some_and(facts::has_facts) {
-            return Ok(offered);
+        if inheritable.sample.is_none() && !inheritable.options.as_ref().is_some_and(facts::has_facts) {
+            return Ok(inheritable);
         }
         let is_setting = |name: &str| inheritance_of(name) == Inheritance::Setting;
         let settings = InheritedFiles {
             sample: None,
-            options: offered.options.clone().and_then(|it| it.only(is_setting)),
+            options: inheritable.options.clone().and_then(|it| it.only(is_setting)),
         };
         let files = self.files_of(&self.artifact(&settings)?)?;
         if files.has_model_of(live_files) {
-            return Ok(offered);
+            return Ok(inheritable);
         }
         let options =
-            offered.options.map(|options| facts::inherit(options, &files.options, &live.label)).transpose();
+            inheritable.options.map(|options| facts::inherit(options, &files.options, &live.label)).transpose();
         let options = options.map_err(|error| Status::failed_precondition(error.to_string()))?.flatten();
-        let mut inherited_files = InheritedFiles { options, ..offered };
+        let mut inherited_files = InheritedFiles { options, ..inheritable };
         if self.args.version.all_options().maps_outputs() {
             inherited_files = inherited_files.without(OptionKey::OutputMap);
         }
@@ -221,13 +225,13 @@ impl CandidateBuilder<'_> {
         }
         // The sample and the columns name the features. They are inherited if the new file has no feature names, if
         // they preserve its names, or if the live version's file has the same names.
-        let bare = inherited_files.clone().without_names();
+        let bare = inherited_files.clone().without_feature_names();
         let artifact = self.artifact(&bare)?;
-        let own_names = self.names(&artifact, "").await?.feature_names;
+        let own_names = self.names(&artifact, NO_COMPARISON).await?.feature_names;
         let names_fit = own_names.is_empty()
             || keep_names(
                 &own_names,
-                &self.names(&self.artifact(&inherited_files)?, "").await?.feature_names,
+                &self.names(&self.artifact(&inherited_files)?, NO_COMPARISON).await?.feature_names,
                 inherited_files.has(OptionKey::Columns),
             )
             || own_names == self.names(&artifact, &live.label).await?.compared_feature_names;
@@ -259,7 +263,7 @@ impl CandidateBuilder<'_> {
             }
             // The example rows or the columns may not fit the new file.
             Err(CliError::Refused(status)) if status.code() == Code::InvalidArgument => {
-                inspect(&inherited_files.clone().without_names()).await
+                inspect(&inherited_files.clone().without_feature_names()).await
             }
             other => other,
         };
@@ -291,7 +295,7 @@ impl CandidateBuilder<'_> {
 
     /// `None` if the node does not know the call.
     async fn inspect(&self, artifact: &LocalArtifact) -> Result<Option<InspectVersionResponse>, CliError> {
-        match self.call(artifact, "").await {
+        match self.call(artifact, NO_COMPARISON).await {
             Err(CliError::Refused(status)) if status.code() == Code::Unimplemented => Ok(None),
             other => other.map(Some).map_err(|error| self.copy.name_source(error)),
         }
@@ -333,7 +337,8 @@ impl CandidateBuilder<'_> {
 
     fn files_of(&self, artifact: &LocalArtifact) -> Result<ModelFiles, CliError> {
         let scratch = self.folder.join("new");
-        artifact.write_to(File::create(&scratch).map_err(local)?)?;
-        Ok(ModelFiles::read(&scratch, None).map_err(local)?.0)
+        artifact.write_to(File::create(&scratch).map_err(comparison_error)?)?;
+        let (files, _sample) = ModelFiles::read(&scratch, None).map_err(comparison_error)?;
+        Ok(files)
     }
 }

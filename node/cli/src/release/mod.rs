@@ -27,7 +27,7 @@ use super::wait_ready::wait_until_ready;
 use super::{CliError, apply, duration, model, monitor, output, push_from, rollout};
 
 /// Placeholder for the label that the cluster will choose.
-const NEW: &str = "new";
+const NEW_LABEL: &str = "new";
 /// A release starts over if another run has taken its label or changed the live version.
 const TRIES_MAX: usize = 3;
 
@@ -144,8 +144,8 @@ impl ClusterModelState {
         self.identical_versions(candidate).find(|version| label.is_none_or(|label| label == version.label))
     }
 
-    /// Returns the reason why this model needs `--again`. Changed settings count as a new attempt after a
-    /// rollback by a gate, but not after one by a user.
+    /// Returns the reason why the candidate needs `--again`, if it was rolled back before. After a rollback by a gate
+    /// (an automatic check), the same model may be released with other settings. After one by a user, it may not.
     fn refusal(&self, candidate: &Candidate) -> Option<String> {
         let rolled_back_by_user =
             self.model.versions.iter().rev().filter(|it| candidate.inspected.taken_back.contains(&it.label));
@@ -207,7 +207,7 @@ pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
     .await
 }
 
-/// The default value describes a dry run.
+/// The version and rollout that a release resulted in. A dry run has neither.
 #[derive(Default)]
 struct Started {
     label: Option<String>,
@@ -217,7 +217,7 @@ struct Started {
 
 /// Applies `--monitor` to the version, and returns the result of the release. The drift reference is renewed even
 /// if the model is unchanged.
-async fn monitored(
+async fn apply_monitor(
     server: &str,
     args: &ReleaseArgs,
     label: &str,
@@ -256,11 +256,11 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
         .filter_map(with_last_rollout)
         .max_by_key(|(_, last)| last.started_at_index);
     let (label, last) = last.unzip();
-    let label = label.unwrap_or_else(|| NEW.to_owned());
+    let label = label.unwrap_or_else(|| NEW_LABEL.to_owned());
     let new_inputs = plan::new_inputs(server, args, &live.label).await?;
     let plan_for = |to: &str| ReleasePlan::new(&template, model, &new_inputs, (&live.label, to));
-    let plan = plan_for(if label == live.label { NEW } else { &label })?;
-    // A shadow that has completed leaves the traffic as it was.
+    let plan = plan_for(if label == live.label { NEW_LABEL } else { &label })?;
+    // A completed shadow rollout does not make its version live, so it must be recognized or it would run again.
     let has_completed =
         |last: &Rollout| last.ending() == RolloutEnding::Completed && last.spec == Some(plan.to_wire());
     let refusal = cluster.refusal(&candidate);
@@ -276,12 +276,12 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
         ReleaseStep::Follow => {
             let name = last.map(|last| last.name.clone()).unwrap_or_default();
             output::print_done(&format!("{model} {label} has the rollout {name} already"))?;
-            monitored(server, args, &label, Some(name)).await
+            apply_monitor(server, args, &label, Some(name)).await
         }
         ReleaseStep::Nothing => {
             let other = cluster.under_way().map(|other| format!("; rollout {} continues", other.name)).unwrap_or_default();
             output::print_done(&format!("{model} {} is this model already, so nothing changes{other}", live.label))?;
-            monitored(server, args, &live.label, None).await
+            apply_monitor(server, args, &live.label, None).await
         }
         ReleaseStep::Refuse => Err(CliError::WentBack(refusal.unwrap_or_default())),
         ReleaseStep::WaitFor(other) => Err(Status::failed_precondition(format!(
@@ -289,8 +289,8 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
         ))
         .into()),
         ReleaseStep::Start => {
-            let is_in_the_way = |it: &&Version| Some(&it.label) == args.label.as_ref() && it.phase != "failed" && !candidate.is(it);
-            if let Some(Version { label, .. }) = cluster.model.versions.iter().find(is_in_the_way) {
+            let occupies_label = |it: &&Version| Some(&it.label) == args.label.as_ref() && it.phase != "failed" && !candidate.is(it);
+            if let Some(Version { label, .. }) = cluster.model.versions.iter().find(occupies_label) {
                 return Err(Status::already_exists(format!("{model} {label} is another model or has other settings; choose another --label")).into());
             }
             let mut lines = plan.lines();
@@ -298,18 +298,18 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
             lines.extend((!candidate.inherited.is_empty()).then(|| format!("from {}: {}", live.label, candidate.inherited.join(", "))));
             lines.extend(unloaded_line(&cluster, &candidate, &live.label));
             output::print_done(&lines.join("\n"))?;
-            let mut warned = String::new();
+            let mut printed_warnings = String::new();
             if !candidate.inspected.signature.is_empty() {
                 let label = label_for(args, &cluster, &candidate);
-                warned = check(server, &rollout_name(model, &label), &plan_for(&label)?, &candidate).await?;
+                printed_warnings = check(server, &rollout_name(model, &label), &plan_for(&label)?, &candidate).await?;
             }
             if args.dry_run {
                 return Ok(Started::default());
             }
             let label = push(server, args, &cluster, &candidate).await?;
-            let started = monitored(server, args, &label, None).await?;
+            let started = apply_monitor(server, args, &label, None).await?;
             monitor::warn_of_lost_reference(server, model, &live.label, &label).await?;
-            let name = start(server, rollout_name(model, &label), &plan_for(&label)?, &warned).await?;
+            let name = start(server, rollout_name(model, &label), &plan_for(&label)?, &printed_warnings).await?;
             Ok(Started { rollout: Some(name), ..started })
         }
     }
@@ -336,11 +336,12 @@ async fn release_first(
             live.label
         ))
         .into()),
-        _ => monitored(server, args, &label, None).await,
+        _ => apply_monitor(server, args, &label, None).await,
     }
 }
 
-/// Two runs at once choose the same label, so the second push changes nothing. Empty if an older node is to choose.
+/// Chooses the candidate's label. Concurrent runs choose the same one, so the second push changes nothing. The label
+/// is empty if the node is too old to suggest one; it then assigns one during the push.
 fn label_for(args: &ReleaseArgs, cluster: &ClusterModelState, candidate: &Candidate) -> String {
     let Candidate { artifact, settings, copy, inspected, .. } = candidate;
     let source_label =
@@ -368,7 +369,7 @@ async fn push(
     Ok(label)
 }
 
-/// Names the loaded versions that a promotion makes outdated.
+/// Returns a line about the older versions that will be unloaded once the candidate is promoted.
 fn unloaded_line(cluster: &ClusterModelState, candidate: &Candidate, live: &str) -> Option<String> {
     let versions = cluster
         .model
@@ -415,12 +416,12 @@ async fn check(
     Ok(notice)
 }
 
-async fn start(server: &str, name: String, plan: &ReleasePlan, warned: &str) -> Result<String, CliError> {
+async fn start(server: &str, name: String, plan: &ReleasePlan, printed_warnings: &str) -> Result<String, CliError> {
     let spec = Some(plan.to_wire());
     // Without `again`, a rollout of this name that has ended would make the start do nothing.
     let request = StartRolloutRequest { name: name.clone(), spec, again: true, request_id: new_request_id() };
     let started = rollouts(server).await?.start_rollout(request).await?.into_inner();
-    if !warned.contains(&started.notice) {
+    if !printed_warnings.contains(&started.notice) {
         rollout::warn_of(&name, &started);
     }
     output::print_done(&format!("rollout {name} has started"))?;

@@ -12,7 +12,7 @@ use super::super::{CliError, duration};
 use super::{gate_lines, view, words};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Longer than a node waits for the leader.
+/// Timeout for one response. It exceeds a node's own wait for the leader, so that the node's error arrives first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum timeout for a response, even if little of the wait is left.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -52,7 +52,7 @@ pub(super) async fn show(server: &str, name: String) -> Result<(), CliError> {
 
 /// Waits like `rollout status --wait`. `timeout` is in milliseconds.
 pub async fn wait_for_outcome(server: &str, name: String, timeout: u64) -> Result<(), CliError> {
-    run(server, waiting(name, timeout)).await
+    run(server, wait_args(name, timeout)).await
 }
 
 /// Like [`wait_for_outcome`], and prints a line for each stage.
@@ -67,10 +67,10 @@ pub async fn follow(server: &str, name: String, timeout: u64) -> Result<(), CliE
             ));
         }
     };
-    poll(server, waiting(name, timeout), show_stage).await
+    poll(server, wait_args(name, timeout), show_stage).await
 }
 
-fn waiting(name: String, timeout: u64) -> RolloutStatusArgs {
+fn wait_args(name: String, timeout: u64) -> RolloutStatusArgs {
     RolloutStatusArgs { name, output: OutputFormat::Table, wait: true, timeout, stale: false }
 }
 
@@ -78,6 +78,8 @@ pub(super) async fn run(server: &str, args: RolloutStatusArgs) -> Result<(), Cli
     poll(server, args, |_| ()).await
 }
 
+/// Prints the state. With `args.wait`, first polls until the rollout stops running or the timeout is over, and
+/// passes each intermediate state to `while_running`.
 async fn poll(
     server: &str,
     args: RolloutStatusArgs,

@@ -75,8 +75,8 @@ fn request_for(name: &str) -> RolloutRequest {
     RolloutRequest { name: name.to_owned(), request_id: new_request_id(), ..RolloutRequest::default() }
 }
 
-/// Prints which versions the call waits for, if it takes a while.
-async fn steer<T>(server: &str, name: &str, call: impl Future<Output = T>) -> T {
+/// Awaits a call that moves traffic. If it takes a while, prints which versions it is waiting for.
+async fn await_with_progress<T>(server: &str, name: &str, call: impl Future<Output = T>) -> T {
     let model = async {
         let request = GetRolloutRequest { name: name.to_owned(), stale: true };
         let rollout = rollouts(server).await.ok()?.get_rollout(request).await.ok()?.into_inner();
@@ -113,16 +113,16 @@ pub(super) async fn promote(server: &str, args: PromoteArgs) -> Result<(), CliEr
         expected_revision: 0,
         allow_unavailable,
     };
-    let answer = steer(server, &name, client.promote_rollout(request)).await?.into_inner();
+    let answer = await_with_progress(server, &name, client.promote_rollout(request)).await?.into_inner();
     let request = GetRolloutRequest { name: name.clone(), stale: false };
     let rollout = client.get_rollout(request).await?.into_inner();
-    let already = "was already approved; `starling rollout status` shows what it waits for";
-    print_result(&name, answer, &promoted(&rollout, &winner), already)
+    let unchanged_text = "was already approved; `starling rollout status` shows what it waits for";
+    print_result(&name, answer, &promotion_text(&rollout, &winner), unchanged_text)
 }
 
 /// Describes the result of a promotion: the end of the rollout, its next stage, or only approval of this
 /// stage.
-fn promoted(rollout: &Rollout, winner: &str) -> String {
+fn promotion_text(rollout: &Rollout, winner: &str) -> String {
     match (rollout.ending(), winner) {
         (RolloutEnding::None, _) if rollout.approved => {
             format!("is approved: stage {} ends once its gates pass", rollout.stage + 1)
@@ -142,7 +142,7 @@ pub(super) async fn abort(server: &str, args: AbortArgs) -> Result<(), CliError>
         expected_revision: 0,
         allow_unavailable,
     };
-    let answer = steer(server, &name, rollouts(server).await?.abort_rollout(request)).await?;
+    let answer = await_with_progress(server, &name, rollouts(server).await?.abort_rollout(request)).await?;
     print_result(&name, answer.into_inner(), "aborted: the stable version gets all traffic", "did not change")
 }
 
@@ -151,7 +151,7 @@ pub(super) async fn undo(
     UndoArgs { name, allow_unavailable }: UndoArgs,
 ) -> Result<(), CliError> {
     let request = RolloutRequest { allow_unavailable, ..request_for(&name) };
-    let answer = steer(server, &name, rollouts(server).await?.undo_rollout(request)).await?;
+    let answer = await_with_progress(server, &name, rollouts(server).await?.undo_rollout(request)).await?;
     print_result(
         &name,
         answer.into_inner(),

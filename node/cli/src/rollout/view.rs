@@ -11,6 +11,7 @@ use super::{moment, words};
 
 /// Length of the bar that shows a weight.
 const BAR_CELLS: u32 = 20;
+/// 100% of the traffic, in parts per million.
 const TOTAL_PPM: u32 = 1_000_000;
 const UNKNOWN: &str = "-";
 
@@ -90,7 +91,7 @@ fn headline(rollout: &Rollout) -> String {
 /// A heading, and the function that formats a version's cell.
 type Column = (&'static str, fn(&RolloutVersion) -> String);
 
-const ALWAYS: &[Column] = &[
+const BASE_COLUMNS: &[Column] = &[
     ("version", |version| version.version.clone()),
     ("arm", arm),
     ("weight", |version| percent(version.weight_ppm)),
@@ -100,17 +101,17 @@ const ALWAYS: &[Column] = &[
     ("p50", |version| version.latency_p50_us.map_or_else(unknown, micros)),
     ("p99", |version| version.latency_p99_us.map_or_else(unknown, micros)),
 ];
-const DEFAULTS: &[Column] =
+const DEFAULTED_COLUMNS: &[Column] =
     &[("with defaults", |version| words::rate(version.defaulted as f64 / version.requests.max(1) as f64))];
-const UNITS: &[Column] =
+const UNIT_COLUMNS: &[Column] =
     &[("units", |version| version.units.map_or_else(unknown, |units| units.to_string()))];
-const REWARDS: &[Column] = &[
+const REWARD_COLUMNS: &[Column] = &[
     ("rewards", |version| version.rewards.to_string()),
     ("mean", |version| version.reward_mean.map_or_else(unknown, words::number)),
     ("interval", |version| interval(version.reward_lower, version.reward_upper, words::number)),
 ];
-const BEST: &[Column] = &[("best", |version| version.probability_best.map_or_else(unknown, words::rate))];
-const COPIES: &[Column] = &[
+const PROBABILITY_BEST_COLUMNS: &[Column] = &[("best", |version| version.probability_best.map_or_else(unknown, words::rate))];
+const SHADOW_COLUMNS: &[Column] = &[
     ("compared", |version| version.copies.map_or_else(unknown, |copies| copies.compared.to_string())),
     ("agreed", agreed),
     ("failed", |version| version.copies.map_or_else(unknown, |copies| copies.errors.to_string())),
@@ -121,21 +122,21 @@ const COPIES: &[Column] = &[
 /// Leaves out columns without any value.
 fn version_lines(versions: &[RolloutVersion]) -> Vec<String> {
     let any = |known: fn(&RolloutVersion) -> bool| versions.iter().any(known);
-    let mut columns = ALWAYS.to_vec();
+    let mut columns = BASE_COLUMNS.to_vec();
     if any(|version| version.defaulted > 0) {
-        columns.extend(DEFAULTS);
+        columns.extend(DEFAULTED_COLUMNS);
     }
     if any(|version| version.units.is_some()) {
-        columns.extend(UNITS);
+        columns.extend(UNIT_COLUMNS);
     }
     if any(|version| version.rewards > 0 || version.reward_mean.is_some()) {
-        columns.extend(REWARDS);
+        columns.extend(REWARD_COLUMNS);
     }
     if any(|version| version.probability_best.is_some()) {
-        columns.extend(BEST);
+        columns.extend(PROBABILITY_BEST_COLUMNS);
     }
     if any(|version| version.copies.is_some()) {
-        columns.extend(COPIES);
+        columns.extend(SHADOW_COLUMNS);
     }
     let names: Vec<&str> = columns.iter().map(|(name, _)| *name).collect();
     let row = |version: &RolloutVersion| columns.iter().map(|(_, cell)| cell(version)).collect();
@@ -157,15 +158,15 @@ pub(super) fn next_lines(next: &RolloutNextStep, gates: &[RolloutGateReport]) ->
 /// Returns what the next step waits for, with one entry for all gates that have not passed.
 pub(super) fn waits_for<'a>(next: &'a RolloutNextStep, gates: &[RolloutGateReport]) -> Vec<&'a str> {
     let is_gate = |what: &&str| gates.iter().any(|gate| gate.says == *what);
-    let (open, mut others): (Vec<&str>, Vec<&str>) =
+    let (pending_gates, mut others): (Vec<&str>, Vec<&str>) =
         next.waits_for.iter().map(String::as_str).partition(is_gate);
-    if !open.is_empty() {
+    if !pending_gates.is_empty() {
         others.push("the gates to pass");
     }
     others
 }
 
-/// Returns the numbers behind the last step, except those for which a gate has a line.
+/// Lists the measurements that led to the rollout's last step, except those that a gate's line already shows.
 fn evidence_lines(rollout: &Rollout) -> Vec<String> {
     let has_line = |measure: &RolloutMeasure| {
         let name = format!("{} ", measure.what);

@@ -63,6 +63,8 @@ async fn follow(server: &str, args: &WatchArgs, screen: &mut Screen) -> Result<R
     }
 }
 
+/// Shows the states from one connection, and resets `failures` on each. Returns the final state, or `None` if the
+/// stream ends before the rollout does.
 async fn follow_once(
     server: &str,
     args: &WatchArgs,
@@ -85,7 +87,7 @@ async fn follow_once(
 enum Screen {
     /// A terminal, on which the state is redrawn in place.
     Live(ProgressBar),
-    /// Any other output, with a line for each change. Holds the key of the last change.
+    /// Any other output, with a line for each change. Holds the `change_key` of the last line printed.
     Lines(Option<String>),
 }
 

@@ -140,6 +140,7 @@ pub(crate) fn map_of(text: &str) -> Result<(Vec<String>, String), String> {
     Ok((columns.split(',').map(|column| column.trim().to_owned()).collect(), input.trim().to_owned()))
 }
 
+/// Parses and validates one `KEY=VALUE` of `--csv`.
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("it must be KEY=VALUE, such as delimiter=';'")?;
     let pair = (key.trim().to_owned(), value.to_owned());
@@ -179,7 +180,7 @@ impl RunArgs {
         self.from.iter().any(|from| starling_rows::stream::is_topic(from))
     }
 
-    /// Whether lines are scored as they arrive.
+    /// Whether JSON lines from standard input are scored as they arrive, and written to standard output.
     pub(super) fn streams_lines(&self) -> bool {
         let is_piped = self.from == ["-"] && self.to.as_deref() == Some("-");
         is_piped && self.is_plain() && matches!(self.format, Some(Format::Ndjson))

@@ -42,7 +42,7 @@ pub struct FactorArgs {
 
 /// The settings and the background data with which rows are explained.
 pub struct FactorPlan {
-    /// Maximum number of inputs that are named.
+    /// Maximum number of factors per prediction.
     top: usize,
     /// Label of the version whose stored background data is used; `None` if the data comes from a file.
     pub version: Option<String>,
@@ -76,7 +76,7 @@ impl FactorPlan {
             }
         };
         let options = &mut plan.options;
-        // A declared class belongs to the declared output.
+        // The class in the cluster's settings refers to their output, so choosing an output resets it.
         if args.factors_output.is_some() {
             options.output = args.factors_output.clone();
             options.class = None;
@@ -124,11 +124,11 @@ impl ExplainedModel {
             BackgroundRows::Stored(rows) => rows,
             BackgroundRows::File(file) => {
                 // The background data has several rows even if the model takes one at a time.
-                let any_rows = |input: &ColumnSpec| match input.shape[..] {
+                let with_dynamic_batch = |input: &ColumnSpec| match input.shape[..] {
                     [1, ref inner @ ..] => ColumnSpec { shape: [&[-1], inner].concat(), ..input.clone() },
                     _ => input.clone(),
                 };
-                let inputs: Vec<ColumnSpec> = model.inputs().iter().map(any_rows).collect();
+                let inputs: Vec<ColumnSpec> = model.inputs().iter().map(with_dynamic_batch).collect();
                 let rows = single_request::read(&file, &inputs, Background::ROWS_MAX).await;
                 let rows = rows.map_err(|error| {
                     let most = Background::ROWS_MAX;
@@ -141,6 +141,7 @@ impl ExplainedModel {
         };
         let explainer = tokio::task::block_in_place(|| model.explainer(rows, &options))?;
         let spec = |Tensor { name, element, .. }| ColumnSpec::new(&name, element, &[-1]);
+        // An empty explanation yields the names and types of the added columns.
         let added = columns(Ok(&RowFactors::default()), top).into_iter().map(spec);
         let outputs = model.outputs().iter().cloned().chain(added).collect();
         Ok(Self {
@@ -176,8 +177,8 @@ fn columns(explained: Result<&RowFactors, &str>, top: usize) -> Vec<Tensor> {
     let number = |name: &str, number: f64| {
         column(name, Element::Fp64, if explained.is_ok() { number } else { f64::NAN }.to_le_bytes().to_vec())
     };
-    let none = RowFactors::default();
-    let row = explained.unwrap_or(&none);
+    let empty_factors = RowFactors::default();
+    let row = explained.unwrap_or(&empty_factors);
     let mut columns = Vec::new();
     for rank in 1..=top {
         // Where no further input contributes to the prediction, the name is empty.

@@ -72,7 +72,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
             "this run competes with requests, because it cannot lower its priority: {error}"
         ));
     }
-    // `ensure` must be called while the process has a single thread.
+    // `text_locale::ensure` must be called while the process has a single thread.
     let scratch =
         scratch::for_command().map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
     if let Err(reason) = text_locale::ensure(&scratch.join(scratch::LOCALE)) {
@@ -88,6 +88,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         .enable_all()
         .build()
         .map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
+    // Options and steps are packed with the model into a tar, as for a push, but without samples.
     if !args.options.is_empty() || steps.is_some() {
         let model = match steps {
             Some(steps) => runtime.block_on(steps.gather(args.trust_code))?,
@@ -100,25 +101,25 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     }
     let target = target(&args)?;
     let quarantine = Arc::new(quarantine(&args, target.as_ref())?);
-    let loaded = OnceLock::new();
+    let loaded_model = OnceLock::new();
     let is_endless = args.uses_topic() || args.streams_lines();
     let interruption_note =
         if is_endless { "the predictions written so far are kept" } else { "nothing was written" };
-    let work = run_to_the_end(server, args, target, Arc::clone(&quarantine), &loaded);
+    let work = run_to_the_end(server, args, target, Arc::clone(&quarantine), &loaded_model);
     let outcome = runtime.block_on(unless_interrupted(interruption_note, work));
     if matches!(outcome, Err(CliError::Interrupted(_))) {
         quarantine.discard();
     }
-    if let Some(model) = loaded.get() {
+    if let Some(model) = loaded_model.get() {
         LocalScorer::stop(model);
         model.model().left_out_notice().inspect(|notice| output::note(&format!("warning: {notice}")));
     }
-    // Tasks that still wait for rows would never end.
+    // Do not wait for the remaining tasks: one that is blocked reading input may never end.
     runtime.shutdown_background();
     outcome
 }
 
-/// Runs a command that loads models and writes nothing.
+/// Runs `work` on a new runtime until it ends or is interrupted. For commands that load models and change nothing.
 pub(crate) fn until_interrupted(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     let start_error = |error: std::io::Error| CliError::Local(format!("cannot start: {error}"));
     starling_worker::prepare_locale().map_err(start_error)?;

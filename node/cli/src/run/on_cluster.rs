@@ -35,12 +35,12 @@ pub(super) async fn run(server: &str, args: RunArgs) -> Result<(), CliError> {
     };
     client.put_resource(request).await?;
     if args.from.iter().any(|from| starling_rows::stream::is_topic(from)) {
-        // A job that somebody has cancelled starts again. Any other job has already started by itself.
+        // A streaming job starts by itself, unless it was cancelled earlier. The call below covers that case.
         let is_already_running =
             |status: &Status| matches!(status.code(), Code::FailedPrecondition | Code::Aborted);
         match job::control_run(server, &name, Action::Run).await {
             Err(CliError::Refused(status)) if is_already_running(&status) => {}
-            steered => drop(steered?),
+            started => drop(started?),
         }
         return output::print_done(&format!(
             "job {name} is now running; `starling describe job {name}` shows its progress, \
@@ -71,11 +71,13 @@ async fn choose_job_name(
             Err(status) => return Err(status.into()),
         };
         let existing: Value = serde_json::from_str(&known.document).unwrap_or_default();
-        let is_running = RunView::all(&known).iter().any(|seen| !seen.run.state.is_over());
+        let is_running = RunView::all(&known).iter().any(|view| !view.run.state.is_over());
         let as_list = |value: &Value| if value.is_array() { value.clone() } else { json!([value]) };
         let differs = |name: &str| as_list(&existing["spec"][name]) != as_list(&spec[name]);
         let has_other_work = ["model", "from", "to"].into_iter().any(differs);
-        if !(existing["spec"]["schedule"].is_string() || is_running && has_other_work) {
+        let has_schedule = existing["spec"]["schedule"].is_string();
+        let must_be_kept = has_schedule || (is_running && has_other_work);
+        if !must_be_kept {
             return Ok((name, known.revision));
         }
         if args.name.is_some() {
@@ -106,6 +108,7 @@ fn spec(args: &RunArgs) -> Result<Value, CliError> {
     spec.insert("model".to_owned(), json!(args.model));
     spec.insert("from".to_owned(), args.from.iter().map(|address| absolute(address)).collect());
     spec.insert("to".to_owned(), json!(absolute(args.to.as_deref().unwrap_or_default())));
+    // The default of `--max-errors` is left out.
     if args.max_errors != 1_000 {
         spec.insert("maxErrors".to_owned(), json!(args.max_errors));
     }
@@ -165,7 +168,7 @@ fn name_of(args: &RunArgs) -> String {
         .rev()
         .filter(|part| !part.is_empty() && !part.contains(['*', '?', '[', '{', ':', '=']));
     let stem = parts.map(|part| Path::new(part).file_stem().unwrap_or_default().to_string_lossy()).next();
-    let is_fine = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '_' | '-');
-    let source: String = stem.unwrap_or_default().chars().filter(|letter| is_fine(*letter)).collect();
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '_' | '-');
+    let source: String = stem.unwrap_or_default().chars().filter(|letter| is_allowed(*letter)).collect();
     if source.is_empty() { args.model.clone() } else { format!("{}-{source}", args.model) }
 }

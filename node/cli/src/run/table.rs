@@ -63,7 +63,7 @@ pub(super) async fn run_to_the_end(
     let model = open_model::open(args.model_to_open(), cluster_options, runtime_options).await?;
     let model = Arc::new(model.with_call_options(&args.call_options()).map_err(CliError::Local)?);
     let _ = loaded.set(Arc::clone(&model));
-    // The temporary file is deleted when this function returns.
+    // `--query` without `--from` reads the inference log into a temporary file, which is deleted on return.
     let recorded = match args.query.take_if(|_| args.from.is_empty()) {
         Some(query) => Some(compare::recorded(server, query).await?),
         None => None,
@@ -92,7 +92,7 @@ pub(super) async fn run_to_the_end(
     model.check_batching(output::note);
     let mut scorer = match (pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine), deployed_name)
     {
-        // Calls the cluster only if its lookups may explain an error.
+        // The table may lack inputs that the cluster looks up in a feature store. Ask for their names, and retry.
         (Err(_), Some(name)) => {
             pipeline.scorer(&source, &open_model::looked_up_inputs(server, &name).await, &quarantine)?
         }
@@ -126,9 +126,9 @@ pub(super) async fn run_to_the_end(
     let PredictionWriter { sink, progress, rows, .. } = writer;
     progress.finish();
     if let Err(error) = outcome {
-        // The reasons help the user even if there are no predictions.
-        let kept = quarantine.finish().ok().flatten();
-        return Err(match (CliError::from(error), kept) {
+        // The quarantine file is kept although the run failed, because it explains each bad row.
+        let quarantine_path = quarantine.finish().ok().flatten();
+        return Err(match (CliError::from(error), quarantine_path) {
             (CliError::No(reason), Some(path)) => CliError::No(format!(
                 "{reason}. All of them are in {}; --max-errors allows more",
                 path.display()
@@ -156,6 +156,8 @@ pub(super) async fn run_to_the_end(
     Ok(())
 }
 
+/// Chooses the types of the input columns that are copied to the output (`kept`). May read the input an extra time to
+/// verify them.
 async fn output_types(
     target: &SinkTarget,
     source: &Source,
@@ -222,7 +224,7 @@ pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<
         // The user does not want to keep the bad rows.
         Some(path) if path == Path::new("/dev/null") => None,
         Some(path) => Some(path.clone()),
-        None => output_path.map(sibling),
+        None => output_path.map(default_quarantine_path),
     };
     path.as_deref().map_or(Ok(()), output::require_replaceable)?;
     if let (Some(bad_rows), Some(output_path)) = (&path, output_path)
@@ -235,7 +237,7 @@ pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<
 
 /// Returns a path such as `scores.parquet.bad-rows.ndjson`. If the predictions are a folder or one of its
 /// partitions, the file is written next to that folder, because its readers would take it for rows.
-fn sibling(output_path: &Path) -> PathBuf {
+fn default_quarantine_path(output_path: &Path) -> PathBuf {
     let is_partition =
         |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().contains(&b'='));
     let root =
@@ -265,11 +267,11 @@ impl RowReceiver for PredictionWriter {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         let (sink, layout) = match &mut self.sink {
             Some(open) => open,
-            none => {
+            unopened => {
                 let layout = OutputLayout::new(&self.types, rows.schema_ref(), self.kept)?;
                 layout.warnings.iter().for_each(|warning| warn(warning.with_quotation()));
                 layout.notice().inspect(|notice| output::note(notice));
-                none.insert((Sink::open(&self.target, layout.schema()).await?, layout))
+                unopened.insert((Sink::open(&self.target, layout.schema()).await?, layout))
             }
         };
         self.rows += rows.num_rows() as u64;

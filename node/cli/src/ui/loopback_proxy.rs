@@ -40,6 +40,7 @@ struct AccessGuard {
     host: String,
     /// One-time path that signs in the first browser.
     first_path: String,
+    /// Whether a browser has signed in through `first_path`.
     is_used: AtomicBool,
     /// `NAME=VALUE` of the cookie that this browser gets.
     cookie: String,
@@ -84,6 +85,7 @@ impl LoopbackProxy {
         Ok(Self { listener, access_guard: Arc::new(AccessGuard::new(port)), upstream })
     }
 
+    /// The one-time URL that signs a browser in.
     pub fn first_address(&self) -> String {
         format!("http://{}{}", self.access_guard.host, self.access_guard.first_path)
     }
@@ -101,7 +103,7 @@ impl LoopbackProxy {
                 let upstream = upstream.clone();
                 async move { Ok::<_, Infallible>(handle_request(&guard, &upstream, request).await) }
             });
-            // An error here means that the browser has gone.
+            // The task's result is ignored, because an error only means that the browser has disconnected.
             tokio::spawn(server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service));
         }
     }
@@ -114,7 +116,7 @@ impl AccessGuard {
             host: format!("{}:{port}", Ipv4Addr::LOCALHOST),
             first_path: format!("/{}", secret()),
             is_used: AtomicBool::new(false),
-            // Browsers send the cookies of one port to all others of the same host.
+            // The name includes the port, because browsers share cookies between all ports of a host.
             cookie: format!("starling-door-{port}={}", secret()),
         }
     }
@@ -124,8 +126,8 @@ impl AccessGuard {
             return Verdict::Refused("the Host header does not match the address of this proxy");
         }
         let cookies = headers.get_all(COOKIE).iter().filter_map(|line| line.to_str().ok());
-        let is_known = cookies.flat_map(|line| line.split(';')).any(|cookie| cookie.trim() == self.cookie);
-        if is_known {
+        let has_session_cookie = cookies.flat_map(|line| line.split(';')).any(|cookie| cookie.trim() == self.cookie);
+        if has_session_cookie {
             return if path.starts_with(PAGES) { Verdict::Forward } else { Verdict::Redirect };
         }
         if path == self.first_path && !self.is_used.swap(true, Relaxed) {
@@ -159,10 +161,10 @@ impl Upstream {
         }
         let stream = dial(&self.connector, self.name.clone(), &self.address).await;
         let stream = TokioIo::new(stream.map_err(|error| innermost(&error))?);
-        let refused = |error: hyper::Error| innermost(&error);
-        let (mut sender, connection) = client::conn::http1::handshake(stream).await.map_err(refused)?;
+        let root_cause = |error: hyper::Error| innermost(&error);
+        let (mut sender, connection) = client::conn::http1::handshake(stream).await.map_err(root_cause)?;
         tokio::spawn(connection);
-        sender.send_request(request).await.map(|response| response.map(Body::new)).map_err(refused)
+        sender.send_request(request).await.map(|response| response.map(Body::new)).map_err(root_cause)
     }
 }
 

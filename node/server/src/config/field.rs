@@ -1,5 +1,5 @@
-//! The types that a key can have. Each type reads its values from text and from TOML, and writes them to a
-//! field of [`Settings`].
+//! The types that a configuration key can have. Each type reads its values from text and from TOML, and writes them
+//! to a field of [`Settings`].
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -51,7 +51,7 @@ const LIMITS: &str = "Limits";
 const INFERENCE: &str = "Inference";
 const SHADOWS: &str = "Shadows";
 const FEEDBACK: &str = "Feedback";
-const RECORD: &str = "Inference log";
+const INFERENCE_LOG: &str = "Inference log";
 const JOBS: &str = "Batch jobs";
 const LOGS: &str = "Logging";
 
@@ -224,9 +224,9 @@ pub(crate) const KEYS: &[ConfigKey] = &[
     key(FEEDBACK, "feedback_journal_bytes_max", Field::Bytes(1024 * 1024, |s| &mut s.feedback_journal_bytes_max), "8GiB",
         "Disk space for the feedback counted on this node. Beyond it, the oldest feedback is deleted and can no longer be retracted."),
 
-    key(RECORD, "record_place", Field::OptionalText(|s| &mut s.record_location), "",
+    key(INFERENCE_LOG, "record_place", Field::OptionalText(|s| &mut s.record_location), "",
         "Storage location of the [inference log](../guides/monitor/inference-logging.md), such as s3://lake/predictions. It must be the same on all nodes. By default each node stores its own part in its data directory."),
-    key(RECORD, "record_interval", Field::Duration(SECOND, DAY, |s| &mut s.record_interval), "1min",
+    key(INFERENCE_LOG, "record_interval", Field::Duration(SECOND, DAY, |s| &mut s.record_interval), "1min",
         "How often logged predictions are written to the tables of the inference log. A query writes pending predictions first."),
 
     key(JOBS, "job_places", Field::List(|s| &mut s.job_locations), "",

@@ -22,10 +22,11 @@ const VARIABLE_TYPO_EDITS_MAX: usize = 2;
 /// Short names resemble each other, so one edit is allowed for each four letters.
 const VARIABLE_LETTERS_PER_EDIT: usize = 4;
 
-/// Bounds of the limit that is derived from the machine's memory. The minimum is one request of the default
-/// size.
+/// Bounds of `max_request_bytes_in_flight` when it is derived from the machine's memory. The minimum equals the
+/// default `max_request_bytes`.
 const REQUESTS_BYTES_MIN: u64 = 64 << 20;
 const REQUESTS_BYTES_MAX: u64 = 1 << 30;
+/// Smallest `max_request_bytes_in_flight` that a user may set, other than 0.
 const REQUESTS_BYTES_GIVEN_MIN: u64 = 1024;
 
 /// Settings as they were given, before any check.
@@ -102,7 +103,7 @@ fn apply_file(settings: &mut Settings, path: &Path) -> Result<(), ConfigError> {
     })?;
     for (name, value) in &table {
         let origin = format!("config file {}", path.display());
-        let Some(key) = KEYS.iter().find(|key| key.name == with_released_spelling(name)) else {
+        let Some(key) = KEYS.iter().find(|key| key.name == with_canonical_spelling(name)) else {
             let nearest = did_you_mean(name, KEYS.iter().filter(|key| !key.hidden).map(|key| key.name));
             return Err(ConfigError::UnknownKey { origin, name: name.clone(), nearest });
         };
@@ -126,7 +127,7 @@ fn apply_environment(
         if !variable.starts_with(VARIABLE_PREFIX) || FOREIGN_VARIABLES.contains(&variable.as_str()) {
             continue;
         }
-        if let Some(key) = KEYS.iter().find(|key| key.variable() == with_released_spelling(variable)) {
+        if let Some(key) = KEYS.iter().find(|key| key.variable() == with_canonical_spelling(variable)) {
             if key.variable() != *variable && environment.contains_key(&key.variable()) {
                 return Err(given_twice("environment".into(), variable, &key.variable()));
             }
@@ -145,12 +146,12 @@ fn apply_environment(
 }
 
 /// `artifact` is an alias of `artefact` in keys and variables.
-fn with_released_spelling(name: &str) -> String {
+fn with_canonical_spelling(name: &str) -> String {
     name.replace("artifact", "artefact").replace("ARTIFACT", "ARTEFACT")
 }
 
-fn given_twice(origin: String, alias: &str, released: &str) -> ConfigError {
-    let problem = format!("is another name of '{released}', which is also set; remove one");
+fn given_twice(origin: String, alias: &str, canonical: &str) -> ConfigError {
+    let problem = format!("is another name of '{canonical}', which is also set; remove one");
     ConfigError::BadValue { origin, name: alias.into(), problem }
 }
 
@@ -172,9 +173,9 @@ fn check_together(settings: &Settings) -> Result<(), ConfigError> {
         );
     }
     if settings.non_voting {
-        let founders =
+        let new_cluster_keys =
             [("bootstrap_expect", settings.bootstrap_expect > 0), ("restore", settings.restore.is_some())];
-        if let Some((name, _)) = founders.into_iter().find(|(_, is_set)| *is_set) {
+        if let Some((name, _)) = new_cluster_keys.into_iter().find(|(_, is_set)| *is_set) {
             return bad(
                 name,
                 "starts a new cluster, which a node with non_voting never does; remove one of the two".into(),
@@ -255,10 +256,10 @@ fn one_line(text: &str) -> String {
 /// Whether a browser can send this text as its origin.
 fn is_origin(text: &str) -> bool {
     let host = ["https://", "http://"].into_iter().find_map(|scheme| text.strip_prefix(scheme));
-    let has_usual_port = text.starts_with("https") && text.ends_with(":443")
+    let has_default_port = text.starts_with("https") && text.ends_with(":443")
         || text.starts_with("http:") && text.ends_with(":80");
     host.is_some_and(|host| host.parse::<http::uri::Authority>().is_ok() && !host.contains(['*', '@']))
-        && !has_usual_port
+        && !has_default_port
 }
 
 #[cfg(test)]

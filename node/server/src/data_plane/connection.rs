@@ -31,7 +31,7 @@ use crate::telemetry::Metrics;
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
 /// Bytes of request bodies that may be in transit for each stream and each connection.
 const WINDOW_BYTES: u32 = 1024 * 1024;
-/// Largest number of frames for closed streams on one connection. Each of them leaves some bytes to be sent.
+/// Largest number of frames for closed streams on one connection. Each one makes the server queue a reset.
 const STRAY_FRAMES_MAX: usize = 16 * 1024;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HttpVersions {
@@ -124,7 +124,7 @@ fn builder(versions: HttpVersions, settings: &Settings) -> Builder<TokioExecutor
     let mut builder = Builder::new(TokioExecutor::new());
     // [`super::idle_reaper`] closes connections that send their headers too slowly.
     builder.http1().header_read_timeout(None);
-    // Pings of clients are answered at any rate, without ENHANCE_YOUR_CALM.
+    // Pings of clients are not rate-limited, so they never cause the HTTP/2 error `ENHANCE_YOUR_CALM`.
     builder
         .http2()
         // gRPC does not use the `date` header. It would also enter HPACK's table with a new value each
@@ -233,15 +233,16 @@ pub(super) async fn serve_connection(
         }
         Err(_) => return link.port.count_closed("slow_head"),
     };
-    link.peer.is_private.store(matches!(stream, Either::Right(_)), Ordering::Relaxed);
+    let uses_tls = matches!(stream, Either::Right(_));
+    link.peer.is_private.store(uses_tls, Ordering::Relaxed);
     let tracked = Arc::clone(&link);
     let stream = InspectReader::new(stream, move |read: &[u8]| tracked.heads.note_read(read));
     let served = Arc::clone(&link);
     let service = service_fn(move |request: Request<Incoming>| {
-        // The request counts from the moment it is read, not from the first poll of its future.
+        // This guard counts the request as open. It is created now, because the future is first polled later.
         let read = ReadRequest::begin();
         let link = Arc::clone(&served);
-        // Request and future are boxed because several functions, and hyper, move them before they run.
+        // Request and future are boxed so that they are not copied each time they are moved.
         let (request, unread) = RequestBody::wrap(request);
         let request = Box::new(request);
         Box::pin(async move {

@@ -1,8 +1,8 @@
 //! Coalesces the writes of a core's connections, and sends them at the end of each turn (iteration) of its
 //! event loop.
 //!
-//! If each response were sent at once, it would wake its client. A client on the same machine would then take
-//! the core from the server, after every second response of a model that runs for a while.
+//! If each response were sent at once, it would wake its client. A client on the same machine could then preempt
+//! the server between two responses. With a slower model, that happens after every second response.
 
 #![allow(unsafe_code)]
 
@@ -28,7 +28,7 @@ const CAPACITY_AT_REST_BYTES: usize = 1_024;
 const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 
 thread_local! {
-    /// The turn of this thread's core. `None` on other threads, where connections send at once.
+    /// The flush queue of the current turn. `None` outside the data plane's threads, where writes are sent at once.
     static TURN: RefCell<Option<FlushQueue>> = const { RefCell::new(None) };
 }
 
@@ -118,7 +118,7 @@ impl CoalescedStream {
     }
 
     /// Buffers the bytes for the end of the turn. Returns `false` if they have to be sent at once.
-    fn keep(&self, context: &Context<'_>, slices: &[IoSlice<'_>], length: usize) -> bool {
+    fn try_buffer(&self, context: &Context<'_>, slices: &[IoSlice<'_>], length: usize) -> bool {
         let mut unsent = self.outbox.unsent.lock();
         let is_behind = !unsent.bytes.is_empty() && !unsent.is_flush_queued;
         if is_behind || unsent.error.is_some() || unsent.bytes.len() + length > KEPT_BYTES_MAX {
@@ -189,7 +189,7 @@ impl AsyncWrite for CoalescedStream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length = slices.iter().map(|slice| slice.len()).sum();
-        if self.keep(context, slices, length) {
+        if self.try_buffer(context, slices, length) {
             return Poll::Ready(Ok(length));
         }
         ready!(self.poll_send(context))?;

@@ -28,7 +28,7 @@ use crate::servers::auth_context::AuthContext;
 /// One run may be in progress, and one more may be queued.
 const RUNS_OPEN_MAX: usize = 2;
 /// Maximum number of automations that start each other by webhooks.
-const PATH_MAX: usize = 8;
+const WEBHOOK_CHAIN_MAX: usize = 8;
 
 pub(super) async fn steer(
     node: &Node,
@@ -36,7 +36,8 @@ pub(super) async fn steer(
     request: SteerAutomationRequest,
 ) -> Result<SteerAutomationResponse, Status> {
     let running = node.running()?;
-    let applied = lists::state(running, false, caller.timeout / 2).await?;
+    let stale = false;
+    let applied = lists::state(running, stale, caller.timeout / 2).await?;
     let key = resources::key(Automation::NAME, &request.name)?;
     let automation = resources::find(&applied.state, &key)?;
     resource_permissions::check_automation(&caller.models, automation)?;
@@ -74,10 +75,11 @@ impl AdminService {
         let node = self.node.clone();
         let caller = self.caller(&request)?;
         let started = self.on_control(caller.timeout, async move {
-            let applied = lists::state(node.running()?, false, caller.timeout / 2).await?;
+            let stale = false;
+            let applied = lists::state(node.running()?, stale, caller.timeout / 2).await?;
             let automation = resources::find(&applied.state, &resources::key(Automation::NAME, &name)?)?;
             resource_permissions::check_automation(&caller.models, automation)?;
-            if path.contains(&name) || path.len() > PATH_MAX {
+            if path.contains(&name) || path.len() > WEBHOOK_CHAIN_MAX {
                 let path = path.join(" → ");
                 let explanation = format!("automations would start each other without end: {path} → {name}");
                 return Err(Status::failed_precondition(explanation));
@@ -89,10 +91,12 @@ impl AdminService {
             let after = applied.index.get();
             let (id, detail) =
                 start(automation, AutomationRun { cause, after, path, ..AutomationRun::default() })?;
-            // If two calls join a waiting run at once, it does no harm that only one id is kept.
+            // A call that joins a queued run writes only its own id. That write may lose against a concurrent call,
+            // which is harmless, so its error is ignored.
             let joins_queued_run = detail.is_none();
             let details = detail.into_iter().chain(call.remember(automation)).collect();
-            match write(&node, &caller, "", &name, details).await {
+            let no_request_id = "";
+            match write(&node, &caller, no_request_id, &name, details).await {
                 Err(status) if !joins_queued_run => Err(status),
                 _ => Ok(Ok(id)),
             }
@@ -135,7 +139,7 @@ fn resume(automation: &Arc<Resource>) -> Option<DetailUpdate> {
     Some(DetailUpdate { is_last: true, ..resumed })
 }
 
-/// Returns the index of the log entry; 0 if there was nothing to write.
+/// Returns the index of the Raft log entry; 0 if there was nothing to write.
 async fn write(
     node: &Node,
     caller: &Caller,

@@ -17,7 +17,7 @@ use crate::servers::Node;
 use crate::servers::errors::propose_status;
 use crate::servers::health::not_ready_reason;
 
-/// Also works without a quorum, since it is needed most then.
+/// Reports this node's view of Raft and of the nodes. It works without a quorum, which is when it is needed most.
 pub(super) async fn status(node: Arc<Node>) -> Result<ClusterStatusResponse, Status> {
     let running = node.running()?;
     let consensus = &running.consensus;
@@ -63,7 +63,7 @@ fn problem(
     readiness_problem.unwrap_or_default()
 }
 
-/// Names the voters that do not respond. The quorum returns once they are back.
+/// Returns advice on regaining the quorum, which names the voters that do not respond, if there are any.
 pub(super) fn missing_voters(this_node: NodeId, raft: &RaftStatus, live: &BTreeSet<NodeId>) -> String {
     let silent: Vec<String> =
         raft.voters.iter().filter(|voter| !live.contains(voter)).map(NodeId::to_string).collect();

@@ -24,7 +24,7 @@ struct Consumers {
     /// Each setting that names an output, with its value.
     settings: Vec<(&'static str, String)>,
     quality_classes: Vec<String>,
-    /// The jobs and streams that follow the route, such as `job 'nightly'`.
+    /// The jobs and streams that use the model without pinning a version, such as `job 'nightly'`.
     jobs: Vec<String>,
 }
 
@@ -107,7 +107,8 @@ impl<'a> Outputs<'a> {
         Self { label: version.label.as_str(), specs: &version.signature.outputs, classes }
     }
 
-    /// The columns of a table or a message, as `starling_rows` names them. A list is given with its classes.
+    /// Names the columns that a job or stream would write for these outputs, as `starling_rows` does. If class scores
+    /// stay in one list column, the classes follow its name, so that a change of classes counts as a changed column.
     fn columns(&self) -> Vec<String> {
         let column_names =
             |spec: &TensorSpec| match for_output(self.classes, &spec.name).filter(|it| it.pick.is_none()) {
@@ -135,6 +136,7 @@ impl Findings {
                 self.compare_output(before, after, old.label, new.label);
             }
         }
+        // A setting that selects a column, by position or by class, must still select the same class.
         for (setting, written) in &consumers.settings {
             let reference = OutputRef::parse(written, |name| new.specs.iter().any(|spec| spec.name == name));
             let before = for_columns(old.classes, reference.output);
@@ -157,6 +159,7 @@ impl Findings {
                 _ => {}
             }
         }
+        // If the classes have changed, `quality.classes` must not contradict their new order.
         let listed_classes = &consumers.quality_classes;
         if let Some(matrix) = named_matrix(new.classes)
             && (0..listed_classes.len()).any(|column| has_moved(listed_classes, &matrix.classes, column))
@@ -193,6 +196,7 @@ impl Findings {
                         self.warnings.push(change);
                     }
                 }
+                // Without class names, a changed number of columns is the only sign that the position may be wrong.
                 _ if before.width != after.width
                     && before.width.min(after.width) > 0
                     && !pick.is_by_name
@@ -248,8 +252,8 @@ impl Findings {
     }
 }
 
-/// Whether `after` has the class of this column in another one. Classes that are only numbered give no
-/// evidence.
+/// Whether the class `before[column]` is at a different position in `after`. Always false if either list only
+/// numbers its classes, because equal numbers need not mean the same class.
 fn has_moved(before: &[String], after: &[String], column: usize) -> bool {
     position_of(after, &before[column]).is_some_and(|found| found != column)
         && !are_numbered(before)

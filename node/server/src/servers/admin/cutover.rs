@@ -22,10 +22,11 @@ use crate::servers::rest::rows::preview;
 
 /// Maximum number of elements of all blank outputs. A contract has far fewer.
 const ELEMENTS_MAX: usize = 1 << 20;
-/// The blank value of a JSON text. It matches any list or object.
+/// The blank value of a string output that holds JSON. In a comparison, it matches any list or object.
 const ANY_JSON: &str = r#"["*"]"#;
 
-/// `None` if callers would notice nothing, or the live version neither is nor replaces a service.
+/// Describes what callers would notice if `candidate` replaced `live`. Returns `None` if they would notice nothing, or
+/// if `live` is neither a remote service nor a local version that has replaced one.
 pub(super) fn warning(
     running: &RunningNode,
     state: &State,
@@ -69,7 +70,8 @@ pub(super) fn warning(
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
-/// Each difference is a phrase whose subject is the version.
+/// Lists how the version differs from the contract, first in requests and then in responses. Each difference is a
+/// phrase that follows the version's name, such as "lacks `score`".
 fn differences(state: &State, model: &Model, contract: &Contract, version: &Version) -> Vec<String> {
     let schema = Arc::new(RequestSchema::from_state(state, model, Some(version.ordinal)));
     let mut found =
@@ -115,7 +117,8 @@ fn differences(state: &State, model: &Model, contract: &Contract, version: &Vers
         Some(written) => compare(&[&shape.blank], &written, "", &mut found),
         None => found.push("has outputs that do not fit the rows of the response".to_owned()),
     }
-    // With `row`, the blank response is that for the first row, which may not have all keys.
+    // The service's blank response may come from the first row alone, and lack the outputs that the service omits
+    // when they are null. These do not count as additions.
     let wrapper =
         schema.envelope.as_ref().and_then(|envelope| envelope.response.as_deref()).unwrap_or_default();
     let expected =
@@ -155,7 +158,8 @@ fn adapted_inputs(adapter: &Adapter, version: &Version) -> Vec<String> {
     found
 }
 
-/// Removes the `OTHER_KEYS` placeholders, and adds the paths of the objects that had one to `paths`.
+/// Removes the `OTHER_KEYS` placeholders, and adds the paths of the objects that had one to `paths`. Such a
+/// placeholder stands for the keys of an object that the contract does not name. The root's `path` is empty.
 fn remove_other_keys(value: &mut Value, path: &str, paths: &mut BTreeSet<String>) {
     match value {
         Value::Array(elements) => {
@@ -169,7 +173,8 @@ fn remove_other_keys(value: &mut Value, path: &str, paths: &mut BTreeSet<String>
     }
 }
 
-/// An axis of any length gets that of the service's output. `None` if the outputs are too large.
+/// Builds a response of the version from blank values. A dynamic first axis has `rows` entries, and other
+/// dynamic axes are as long as in the service's output. Returns `None` if the outputs are too large.
 fn blank_response(
     contract: &Contract,
     service: &ResponseShape,
@@ -217,7 +222,7 @@ fn compare(expected: &[&Value], written: &Value, path: &str, differences: &mut V
         }
         return;
     }
-    // This detects `ANY_JSON`.
+    // This detects `ANY_JSON`, whose only element is the same text as `OTHER_KEYS`.
     if written[0] == OTHER_KEYS {
         if let Some(other) = expected.iter().find(|value| value.is_number() || value.is_boolean()) {
             differences.push(format!("returns a string instead of {} for {name}", kind(other)));
