@@ -148,7 +148,7 @@ pub(super) fn runner_config(
     secret_file: Option<PathBuf>,
 ) -> JobsConfig {
     if !cfg!(feature = "tables") {
-        // Without the feature `tables` the runner could only fail each part.
+        // Without the feature `tables` every job would fail here, so the job settings are ignored.
         let settings = &node.settings;
         let keys = [
             ("job_places", !settings.job_locations.is_empty()),
@@ -177,8 +177,8 @@ pub(super) fn runner_config(
     }
 }
 
-/// Address at which processes of this node reach it. The advertised name may only lead here from other
-/// machines. If the node does not listen on loopback, even its own processes have to show the secret.
+/// Address at which processes of this node reach it. Avoids the advertised name where it can, since that might work
+/// only from other machines. Except on loopback, even these processes must present the secret, so they use TLS.
 fn own_address(settings: &Settings, host: IpAddr, advertised: &str, has_secret: bool) -> String {
     let port = advertised.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or_default();
     let address = match host {

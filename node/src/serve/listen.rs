@@ -77,17 +77,18 @@ impl Listeners {
     }
 }
 
-/// Whether the address belongs to another machine. Only a local address can be bound. False for a host name.
+/// Whether the address belongs to another machine. The test is whether binding it fails. False for a host name.
 fn is_elsewhere(address: &str) -> bool {
     let is_ours = |host: IpAddr| host.is_loopback() || UdpSocket::bind((host, 0)).is_ok();
     address.parse::<SocketAddr>().is_ok_and(|address| !is_ours(address.ip()))
 }
 
-/// Address of this machine's own name, as in a container, if it is reached through `host`. `None` if the name
-/// leads to a loopback address only.
+/// Resolves this machine's host name to a local address that a listener on the wildcard address `host` covers.
+/// Loopback addresses do not count.
 fn address_of_this_machine(host: IpAddr) -> Option<IpAddr> {
     let name = rustix::system::uname().nodename().to_str().ok()?.to_owned();
     let mut addresses = (name, 0).to_socket_addrs().ok()?.map(|address| address.ip());
+    // A listener on `::` also accepts IPv4, but one on `0.0.0.0` does not accept IPv6.
     let is_listened_on = |address: &IpAddr| address.is_ipv4() || host.is_ipv6();
     addresses.find(|address| {
         is_listened_on(address) && !address.is_loopback() && UdpSocket::bind((*address, 0)).is_ok()

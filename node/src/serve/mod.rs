@@ -28,7 +28,7 @@ use starling_server::telemetry::{self, Exporter, Gpus};
 use starling_server::{data_plane, servers};
 use tls::NodeTls;
 
-/// Threads for Raft, gossip and administration, which need little and are separate from the data plane.
+/// Threads for Raft, gossip and administration, which need little CPU time and are separate from the data plane.
 const CONTROL_THREADS: usize = 2;
 /// Time for tasks to end. After it, the operating system ends them with the process.
 const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ enum ExitAction {
 
 /// Runs a node until it receives a signal. Returns the exit code.
 pub fn run(args: ServeArgs) -> u8 {
-    // The start adds variables that name temporary folders.
+    // Save the original environment for a restart, because `start` adds variables that name temporary folders.
     let environment: Vec<(OsString, OsString)> = std::env::vars_os().collect();
     let outcome = start(args).and_then(|ending| match ending {
         ExitAction::Exit(code) => Ok(code),
@@ -107,16 +107,17 @@ fn start(args: ServeArgs) -> Result<ExitAction, StartupError> {
     let gpus = Gpus::find();
     let visible = starling_engine::gpu::gpus::visible(&gpus.as_ref().map(Gpus::uuids).unwrap_or_default());
     let LoadedRuntime { onnx, unusable_gpus } = load(&settings, listeners.host, visible.len() as u32)?;
+    // Pair the number of each GPU in use with its UUID. `visible` lists the UUIDs by GPU number.
     let numbers = onnx.gpu_numbers().into_iter();
     let used_gpus: Vec<_> =
         numbers.filter_map(|number| Some((number, visible.get(number as usize)?.clone()))).collect();
     let used: Vec<String> = used_gpus.iter().map(|(_, uuid)| uuid.clone()).collect();
     let gpus = gpus.map(|gpus| gpus.only(&used));
     // Logging starts only here, so that a node that cannot start prints a single line.
-    let (exporter, exported_lines, wrong_variables) = Exporter::from_environment();
-    telemetry::start_logs(&settings.log_format, &settings.log_level, exported_lines)
+    let (exporter, log_export_layer, variable_warnings) = Exporter::from_environment();
+    telemetry::start_logs(&settings.log_format, &settings.log_level, log_export_layer)
         .map_err(StartupError::Permanent)?;
-    for reason in wrong_variables {
+    for reason in variable_warnings {
         tracing::warn!(reason, "an OpenTelemetry variable is invalid or not supported");
     }
     if was_member {

@@ -69,7 +69,7 @@ pub(super) fn prepare(data_dir: &Path, non_voting: bool) -> Result<bool, Startup
             }
             (true, _) => {}
         }
-        // The identity is deleted last, so without it an earlier start has deleted the rest.
+        // The identity is deleted last, so if it is missing, an earlier start has already deleted everything.
         if identity.is_some() && identity == mark.node_uuid {
             delete_member(data_dir).map_err(unusable)?;
         }
@@ -88,13 +88,15 @@ pub(super) fn prepare(data_dir: &Path, non_voting: bool) -> Result<bool, Startup
 
 /// Ties the mark to the identity with which the node has joined.
 pub(super) fn mark_joined(data_dir: &Path) {
-    update_mark(data_dir, false);
+    let is_removed = false;
+    update_mark(data_dir, is_removed);
 }
 
 /// Records that the cluster has removed the node, so that the next start deletes its data. Returns false if
 /// the mark cannot be written.
 pub(super) fn mark_removed(data_dir: &Path) -> bool {
-    update_mark(data_dir, true)
+    let is_removed = true;
+    update_mark(data_dir, is_removed)
 }
 
 fn update_mark(data_dir: &Path, is_removed: bool) -> bool {

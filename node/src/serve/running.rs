@@ -84,7 +84,7 @@ pub(super) async fn run(
     let (health, health_service) = servers::health_service().await;
     let settings = &node.settings;
     let port =
-        |name, wire, entry| Port::new(name, wire, entry, settings, &node.metrics, tls.certificates.clone());
+        |name, versions, entry| Port::new(name, versions, entry, settings, &node.metrics, tls.certificates.clone());
     let grpc_port = port("grpc", HttpVersions::Http2, servers::grpc(&node, health_service));
     let rest_port =
         port("rest", HttpVersions::Http1OrHttp2, servers::rest(&node, starling_ui::web_ui(&node)));
@@ -190,11 +190,11 @@ enum Reason {
     Signalled(StopSignal),
     /// Only a new process can use the GPU again.
     GpuLost(&'static str),
-    /// The node is non-voting, and a member is too old for that.
+    /// The node is non-voting, and a member runs a release that does not support non-voting nodes.
     Unsupported(String),
     /// The node is non-voting, and was removed while it was down or partitioned.
     Removed,
-    /// The node has stopped serving for a removal that has failed.
+    /// The node stopped serving in order to be removed from the cluster, but the removal failed.
     NotRemoved,
 }
 
@@ -265,6 +265,7 @@ async fn join(
     inference.reports().add_section(move |report| report.certificate = Some(certificate.report()));
     let gaps = cluster.events().watch_gaps();
     inference.reports().add_section(move |report| report.missing_history = gaps.borrow().open().to_string());
+    // Each callback of `NodeCounts` owns a handle to `inference`.
     let deciding = inference.clone();
     let answering = inference.clone();
     let drawing = inference.clone();
@@ -348,8 +349,8 @@ async fn fatal(node: &Node) -> Fatal {
     std::future::pending().await
 }
 
-/// Ends the process, so that a node with a dead core does not look alive. It recovers from disk at the next
-/// start. If the cluster has refused the node, the exit code prevents a restart.
+/// Ends the process, so that a node does not look alive after an essential task has failed. It recovers from disk at
+/// the next start. If the cluster has refused the node, the exit code prevents a restart.
 async fn end(node: &Node, Fatal { reason, kind }: &Fatal, exports: &ExportTasks) -> Infallible {
     node.leave();
     let is_final = *kind != FatalKind::Transient;

@@ -105,6 +105,7 @@ impl NodeTls {
             seen = modified_times;
             match self.read_again(&security) {
                 Ok(()) => tracing::info!("reloaded the secret and certificate; new connections use them"),
+                // `record_refused` returns whether the error is new, so that it is not logged at every poll.
                 Err(error) if self.health.record_refused(&error) => {
                     tracing::error!(%error, "a changed secret or certificate cannot be used; the old one stays")
                 }
@@ -161,7 +162,8 @@ impl CertificateSource {
     }
 }
 
-/// `None` if this node needs no secret.
+/// Finds the file with the cluster's secret, or creates it if this node founds a cluster alone. Returns `None` if this
+/// node needs no secret.
 fn secret_file(settings: &Settings, host: IpAddr) -> Result<Option<PathBuf>, StartupError> {
     if let Some(given) = &settings.secret_file {
         return Ok(Some(given.clone()));

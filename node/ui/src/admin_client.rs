@@ -46,10 +46,10 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const NEWEST_EVENTS: u32 = 50;
 /// Timeout for finding the events of a token that is limited to some models, whose events may be very old. The
 /// result is cached for `SEARCH_TTL`.
-const SEARCH_MAX: Duration = Duration::from_millis(500);
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 const SEARCH_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of token scopes (sets of models) that have a cache.
-const SETS_MAX: usize = 100;
+const SCOPES_MAX: usize = 100;
 
 /// The admin API, as one user may use it. Cheap to clone.
 #[derive(Clone)]
@@ -185,13 +185,13 @@ impl AdminApi {
     pub(crate) async fn signals_of_models(&self) -> Result<Arc<SignalsResponse>, Status> {
         let about = "model".to_owned();
         let request = Admin::signals(&self.service, self.shared(SignalsRequest { about }));
-        self.for_leader("Signals", &self.leader.signals, request).await
+        self.cached_leader_call("Signals", &self.leader.signals, request).await
     }
 
     /// All nodes with their load. Their other fields may be some seconds old.
     pub(crate) async fn loaded_nodes(&self) -> Result<Arc<ListNodesResponse>, Status> {
         let request = Admin::list_nodes(&self.service, self.shared(ListRequest::default()));
-        self.for_leader("ListNodes", &self.leader.nodes, request).await
+        self.cached_leader_call("ListNodes", &self.leader.nodes, request).await
     }
 
     /// The newest events, from new to old.
@@ -200,7 +200,7 @@ impl AdminApi {
         let (timeout, ttl) = if self.auth.models.are_all() {
             (LEADER_TIMEOUT, LEADER_ANSWER_TTL)
         } else {
-            (SEARCH_MAX, SEARCH_TTL)
+            (SEARCH_TIMEOUT, SEARCH_TTL)
         };
         // Only events newer than the cached ones are read, because the history file may be long.
         let known = self.leader.events.last().await.unwrap_or_default();
@@ -226,7 +226,7 @@ impl AdminApi {
         self.leader.events.newest(ttl, request).await
     }
 
-    async fn for_leader<T>(
+    async fn cached_leader_call<T>(
         &self,
         call: &str,
         last: &LastResponse<T>,
@@ -264,7 +264,8 @@ impl AdminApi {
         }
     }
 
-    /// Waits until this node knows of all changes so far. Pages read its state without asking the leader.
+    /// Waits until this node has applied all changes so far, which is a side effect of a read that is not `stale`.
+    /// This is needed after a write, because pages read the local state without asking the leader.
     pub(super) async fn catch_up(&self) {
         let everything = ListRequest::default();
         if let Err(status) = self.list_nodes(everything).await {
@@ -272,6 +273,7 @@ impl AdminApi {
         }
     }
 
+    /// Fails unless the user's role permits the API call with this name.
     pub(super) fn check(&self, call: &str) -> Result<(), Status> {
         let given = self.role;
         let least = least_role(call).unwrap_or(Role::Admin);
@@ -292,7 +294,7 @@ pub(super) struct ResponseCache(parking_lot::Mutex<HashMap<ModelPatterns, Arc<Le
 impl ResponseCache {
     pub(super) fn about(&self, models: &ModelPatterns) -> Arc<LeaderCache> {
         let mut known = self.0.lock();
-        if known.len() >= SETS_MAX && !known.contains_key(models) {
+        if known.len() >= SCOPES_MAX && !known.contains_key(models) {
             known.clear();
         }
         Arc::clone(known.entry(models.clone()).or_default())

@@ -26,7 +26,7 @@ use super::{declared, documents, subject};
 
 /// Maximum number of subjects that are listed.
 const DISPLAYED_MAX: usize = 50;
-/// After this time the page is shown with the recorded values.
+/// Longest wait for current values from the leader. After it, the page shows those stored in the alert's status.
 const CURRENT_VALUES_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug)]
@@ -37,6 +37,7 @@ struct Alert {
     spec: Option<Spec>,
     episodes: Vec<Episode>,
     silences: Result<Vec<ActiveSilence>, Status>,
+    /// A reading is the result of evaluating the alert's condition for one subject now.
     readings: Result<Vec<Reading>, Status>,
     history: Result<AlertHistory, Status>,
 }
@@ -146,11 +147,11 @@ async fn gather(api: &AdminApi, name: String, now: Timestamp) -> Result<Alert, S
         api.test_alert(alert.document.clone()),
         alert_history::gather(api, &alert),
     );
-    let recorded =
+    let mark_outdated =
         |episode: Episode| Episode { why: format!("unknown (earlier: {})", episode.why), ..episode };
     let episodes = match current {
         Some(current) => current.details.iter().filter_map(Episode::new).collect(),
-        None => alert.details.iter().filter_map(Episode::new).map(recorded).collect(),
+        None => alert.details.iter().filter_map(Episode::new).map(mark_outdated).collect(),
     };
     Ok(Alert {
         document: alert.document.clone(),

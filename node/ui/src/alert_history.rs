@@ -25,7 +25,7 @@ use super::view::PageContext;
 const CHANGES_MAX: u32 = 50;
 /// Maximum number of changes of contacts that are searched for delivery results.
 const DELIVERY_CHANGES_MAX: u32 = 1_000;
-const SEARCH_MAX: Duration = Duration::from_secs(2);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time, all deliveries have finished or were abandoned.
 const DELIVERY_TIME_MAX: SignedDuration = SignedDuration::from_mins(10);
 /// TTL of a cached history. It is short, because the event log may lag behind the node's state.
@@ -48,7 +48,7 @@ pub(super) struct AlertChange {
 /// The newest changes first.
 pub(super) type AlertHistory = Arc<Vec<AlertChange>>;
 
-/// The histories that were read last, by alert, so that the log is not searched for every page view.
+/// The histories that were read last, by alert, so that the event log is not searched for every page view.
 #[derive(Default)]
 pub(crate) struct AlertHistoryCache(BoundedCache<String, (Instant, Resource, AlertHistory), 1_000>);
 
@@ -157,8 +157,8 @@ async fn with_deliveries(
     after: u64,
 ) -> Result<Vec<AlertChange>, Status> {
     let kind = "Contact".to_owned();
-    let name = String::new();
-    let (deliveries, is_complete) = newest_details(api, kind, name, after, DELIVERY_CHANGES_MAX).await?;
+    let any_name = String::new();
+    let (deliveries, is_complete) = newest_details(api, kind, any_name, after, DELIVERY_CHANGES_MAX).await?;
     // Delivery results are known from this log index on. `u64::MAX` means that none is known.
     let known_from = match deliveries.last() {
         _ if is_complete => 0,
@@ -190,7 +190,7 @@ async fn newest_details(
     let question =
         WatchResourcesRequest { kind, name, after_index, newest, until_now: true, since_unix_us: 0 };
     let mut request = with_caller(&api.auth, question);
-    request.set_timeout(SEARCH_MAX);
+    request.set_timeout(SEARCH_TIMEOUT);
     let mut changes = Resources::watch_resources(&api.service, request).await?.into_inner();
     let mut details = Vec::new();
     let mut seen = 0;
@@ -202,7 +202,7 @@ async fn newest_details(
                 seen += 1;
                 details.extend(Some(change).filter(|change| change.happened == "detail"));
             }
-            // The newest changes are sufficient.
+            // The search has timed out. The newest changes come first, so those found so far are still useful.
             Err(status) if status.code() == Code::DeadlineExceeded => return Ok((details, false)),
             Err(status) => return Err(status),
         }

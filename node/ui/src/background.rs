@@ -20,7 +20,7 @@ use super::view::PageContext;
 const WAIT_MAX: Duration = Duration::from_millis(250);
 /// A result that has been shown is reused for this long after it was computed.
 const RESULT_TTL: Duration = Duration::from_secs(30);
-/// A result waits this long for a page in a hidden tab.
+/// A result that has not been shown yet is kept this long, since its page may be in a hidden browser tab.
 const UNSEEN_RESULT_TTL: Duration = Duration::from_mins(10);
 /// A running call is cancelled in favor of others if no page has asked for it for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(15);
@@ -77,7 +77,7 @@ impl<T> Default for BackgroundCalls<T> {
 }
 
 impl<T: Send + Sync + 'static> BackgroundCalls<T> {
-    /// Drops the result that a page has shown if the user reloads that page. Browsers mark a reload with this header.
+    /// Drops the result that a page has shown if the user reloads that page. Browsers send `Cache-Control` on a reload.
     pub(super) fn renew_on_reload(&self, key: &str, headers: &HeaderMap) {
         if headers.contains_key(header::CACHE_CONTROL) {
             let mut calls = self.0.lock();
@@ -91,7 +91,7 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
         key: String,
         call: impl Future<Output = Result<T, Status>> + Send + 'static,
     ) -> CallProgress<T> {
-        let Some((since, mut outcome)) = self.join(&key, call) else {
+        let Some((since, mut outcome)) = self.join_or_start(&key, call) else {
             return CallProgress::Failed(Status::resource_exhausted("this node is busy with other reports"));
         };
         let waited = tokio::time::timeout(WAIT_MAX, outcome.wait_for(Option::is_some)).await;
@@ -112,8 +112,8 @@ impl<T: Send + Sync + 'static> BackgroundCalls<T> {
         result.map_or_else(CallProgress::Failed, |result| CallProgress::Done { at, result })
     }
 
-    /// Returns the start and the outcome of the call; `None` if too many are running.
-    fn join(
+    /// Returns the start time of the call with this key and a receiver for its outcome; `None` if too many are running.
+    fn join_or_start(
         &self,
         key: &str,
         call: impl Future<Output = Result<T, Status>> + Send + 'static,
@@ -213,9 +213,9 @@ mod tests {
         assert_eq!(sender.send(7), Ok(()));
         assert_eq!(ended(&calls, "slow").await.ok(), Some(7));
 
-        calls.join("flaky", ready(Err(Status::unavailable("down"))));
+        calls.join_or_start("flaky", ready(Err(Status::unavailable("down"))));
         assert!(ended(&calls, "flaky").await.is_err());
-        calls.join("flaky", ready(Ok(1)));
+        calls.join_or_start("flaky", ready(Ok(1)));
         assert_eq!(ended(&calls, "flaky").await.ok(), Some(1));
     }
 }

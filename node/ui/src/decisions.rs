@@ -36,15 +36,15 @@ const ARRIVAL_WINDOW_US: u64 = 3_600_000_000;
 struct DecisionPageData {
     id: String,
     reason: Result<Explanation, Status>,
-    /// Empty if the node no longer has the decision.
+    /// The records of the node that routed the request. Empty if that node no longer has the decision.
     records: Result<Vec<DecisionRecord>, Status>,
-    /// `None` if the user may not read the inference log, or has come from another site.
+    /// The rows in the inference log. `None` if the user may not read that log, or has come from another site.
     recorded: Option<Result<Vec<LoggedRow>, Status>>,
-    /// SHAP values. `None` if `recorded` is, or if the model has no explanations configured.
+    /// SHAP values. `None` if `recorded` is `None`, or if the model has no explanations configured.
     factors: Option<Result<DecisionFactorsResponse, Status>>,
 }
 
-async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<DecisionPageData, Status> {
+async fn gather(api: &AdminApi, id: String, reads_inference_log: bool) -> Result<DecisionPageData, Status> {
     let decision: Decision =
         id.parse().map_err(|error| Status::invalid_argument(format!("{id}: {error}")))?;
     let reason = api.explain(ExplainRequest { decision: id.clone(), ..ExplainRequest::default() }).await;
@@ -64,13 +64,13 @@ async fn gather(api: &AdminApi, id: String, wants_record: bool) -> Result<Decisi
     } else {
         model.as_str()
     };
-    let (recorded, factors) = if wants_record && !model.is_empty() {
+    let (recorded, factors) = if reads_inference_log && !model.is_empty() {
         let sql = |columns| {
             logged_rows_sql(columns, model, &decision, first_record.map(|record| record.arrived_unix_us))
         };
         let recorded = async {
             match rows(api, sql(WITH_THUMBNAILS)).await {
-                // The log has no inputs, or no outputs.
+                // `REPLACE` fails if the inference log lacks the column `inputs` or `outputs`.
                 Err(status) if status.code() == Code::InvalidArgument => rows(api, sql("*")).await,
                 recorded => recorded,
             }
@@ -263,9 +263,10 @@ fn recorded_row(row: &LoggedRow) -> Markup {
 /// The page does not refresh, because a past prediction does not change.
 pub(super) async fn page(page_request: PageRequest, Path(id): Path<String>, headers: HeaderMap) -> Page {
     // A link from another site must not start a query of the inference log.
-    let wants_record = page_request.view.may("Query") && query::is_own(&headers);
-    let decided = gather(&page_request.api, id, wants_record).await?;
-    Ok(layout::page(&page_request.view, "Prediction", false, &show(&decided, &page_request.view)))
+    let reads_inference_log = page_request.view.may("Query") && query::is_own(&headers);
+    let decided = gather(&page_request.api, id, reads_inference_log).await?;
+    let is_live = false;
+    Ok(layout::page(&page_request.view, "Prediction", is_live, &show(&decided, &page_request.view)))
 }
 
 #[cfg(test)]

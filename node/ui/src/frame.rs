@@ -26,12 +26,12 @@ use super::view::{PageContext, encoded};
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
 );
-/// Without the referrer, browsers would also hide the origin of the pages' own forms.
+/// Not `no-referrer`, with which browsers would also hide the `Origin` of the forms that these pages submit.
 const REFERRER: HeaderValue = HeaderValue::from_static("same-origin");
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 /// Maximum size of a form, enough for an image sent to "Try it" as JSON numbers.
 pub(super) const FORM_BYTES_MAX: usize = 4 << 20;
-const PROBLEM_BYTES_MAX: usize = 1 << 16;
+const ERROR_TEXT_BYTES_MAX: usize = 1 << 16;
 
 #[derive(Clone)]
 pub(crate) struct PageRequest {
@@ -56,7 +56,8 @@ pub(crate) type Page = Result<Html<String>, PageError>;
 impl PageRequest {
     /// A page that stays up to date.
     pub(crate) fn page(&self, title: &str, content: &Markup) -> Page {
-        Ok(layout::page(&self.view, title, true, content))
+        let is_live = true;
+        Ok(layout::page(&self.view, title, is_live, content))
     }
 }
 
@@ -160,7 +161,7 @@ async fn with_form(request: Request, timeout: Duration) -> Result<Request, (Stat
     }
 }
 
-/// Shows the text of an error on a page. `is_live` if a retry may help.
+/// Shows the text of an error on a page. With `is_live`, the page refreshes itself, which retries the request.
 async fn as_page(answer: Response, view: &PageContext, is_live: bool) -> Response {
     let status = answer.status();
     let kind = answer.headers().get(header::CONTENT_TYPE);
@@ -168,7 +169,7 @@ async fn as_page(answer: Response, view: &PageContext, is_live: bool) -> Respons
     if is_page || !(status.is_client_error() || status.is_server_error()) {
         return answer;
     }
-    let text = to_bytes(answer.into_body(), PROBLEM_BYTES_MAX).await.unwrap_or_default();
+    let text = to_bytes(answer.into_body(), ERROR_TEXT_BYTES_MAX).await.unwrap_or_default();
     (status, layout::problem(view, status, &String::from_utf8_lossy(&text), is_live)).into_response()
 }
 
@@ -185,11 +186,11 @@ fn with_security_headers(mut answer: Response) -> Response {
 /// back afterwards.
 pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Response {
     let view = PageContext::new(request);
-    // Behind a proxy, a node has a public name. Anyone could point such a name here, so it grants no local
-    // privileges, but users can sign in.
+    // A request through a proxy has a public host name, and so looks like one from another site. Anyone could point
+    // such a name at this node, so the request gets no local privileges, but its user can sign in.
     let may_be_proxied = refusal == AuthError::OtherSite && request.method().is_safe();
     if refusal.is_unknown() || may_be_proxied {
-        // A form is not sent again, so its page is not known here.
+        // A redirect cannot repeat a form submission, so in that case there is no address to return to.
         let back = if request.method().is_safe() { encoded(&view.here) } else { String::new() };
         let sign_in_url = format!("{}?back={back}", view.link(&["sign-in"]));
         return with_security_headers(Redirect::to(&sign_in_url).into_response());
@@ -198,9 +199,9 @@ pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Resp
         AuthError::TooFast { .. } => StatusCode::TOO_MANY_REQUESTS,
         _ => StatusCode::FORBIDDEN,
     };
-    with_security_headers(
-        (status, layout::problem(&view, status, &refusal.to_string(), false)).into_response(),
-    )
+    let is_live = false;
+    let page = layout::problem(&view, status, &refusal.to_string(), is_live);
+    with_security_headers((status, page).into_response())
 }
 
 #[cfg(test)]

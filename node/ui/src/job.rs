@@ -49,15 +49,15 @@ pub(super) enum JobAction {
 }
 
 const RUNS: HtmlTable<'static, RunView> =
-    HtmlTable { kind: "runs", columns: &COLUMNS, name: |seen| &seen.id };
+    HtmlTable { kind: "runs", columns: &COLUMNS, name: |run_view| &run_view.id };
 
 const COLUMNS: [ColumnDef<RunView>; 7] = [
     ColumnDef {
         title: "Started",
         class: "",
         key: |_| SortKey::Nothing,
-        cell: |seen, view| {
-            let started = [&seen.run.started, &seen.run.at].into_iter().find_map(|time| time.parse().ok())?;
+        cell: |run_view, view| {
+            let started = [&run_view.run.started, &run_view.run.at].into_iter().find_map(|time| time.parse().ok())?;
             Some(view.time(started))
         },
     },
@@ -65,20 +65,20 @@ const COLUMNS: [ColumnDef<RunView>; 7] = [
         title: "State",
         class: "",
         key: |_| SortKey::Nothing,
-        cell: |seen, _| Some(stage(&seen.run)),
+        cell: |run_view, _| Some(stage(&run_view.run)),
     },
     ColumnDef {
         title: "Version",
         class: "wide",
         key: |_| SortKey::Nothing,
-        cell: |seen, _| (!seen.run.version.is_empty()).then(|| parts::name(&seen.run.version)),
+        cell: |run_view, _| (!run_view.run.version.is_empty()).then(|| parts::name(&run_view.run.version)),
     },
     ColumnDef {
         title: "Duration",
         class: "num wide",
         key: |_| SortKey::Nothing,
-        cell: |seen, view| {
-            let seconds = seen.seconds(view.now)?;
+        cell: |run_view, view| {
+            let seconds = run_view.seconds(view.now)?;
             Some(html! { (duration(SignedDuration::from_secs(seconds as i64))) })
         },
     },
@@ -86,20 +86,20 @@ const COLUMNS: [ColumnDef<RunView>; 7] = [
         title: "Rows",
         class: "num",
         key: |_| SortKey::Nothing,
-        cell: |seen, _| Some(html! { (count(seen.rows())) }),
+        cell: |run_view, _| Some(html! { (count(run_view.rows())) }),
     },
     ColumnDef {
         title: "Not scored",
         class: "num wide",
         key: |_| SortKey::Nothing,
-        cell: |seen, _| (seen.bad_rows() > 0).then(|| html! { (count(seen.bad_rows())) }),
+        cell: |run_view, _| (run_view.bad_rows() > 0).then(|| html! { (count(run_view.bad_rows())) }),
     },
     ColumnDef {
         title: "Compute time",
         class: "num wide",
         key: |_| SortKey::Nothing,
-        cell: |seen, _| {
-            let seconds = SignedDuration::from_secs(seen.node_seconds() as i64);
+        cell: |run_view, _| {
+            let seconds = SignedDuration::from_secs(run_view.node_seconds() as i64);
             (!seconds.is_zero()).then(|| html! { (duration(seconds)) })
         },
     },
@@ -125,7 +125,7 @@ impl Job {
 
     /// The run in progress.
     fn active_run(&self) -> Option<&RunView> {
-        self.runs.iter().find(|seen| !seen.run.state.is_over())
+        self.runs.iter().find(|run_view| !run_view.run.state.is_over())
     }
 
     /// Returns the actions that the job's state allows.
@@ -136,10 +136,10 @@ impl Job {
         if self.active_run().is_some() {
             return vec![JobAction::Cancel];
         }
-        let can_resume = |seen: &RunView| {
-            let run = &seen.run;
-            let is_same = run.started.is_empty() || run.revision == self.revision;
-            matches!(run.state, RunStage::Failed | RunStage::Cancelled) && is_same
+        let can_resume = |run_view: &RunView| {
+            let run = &run_view.run;
+            let is_job_unchanged = run.started.is_empty() || run.revision == self.revision;
+            matches!(run.state, RunStage::Failed | RunStage::Cancelled) && is_job_unchanged
         };
         if self.runs.last().is_some_and(can_resume) {
             vec![JobAction::Resume, JobAction::Run]
@@ -187,9 +187,8 @@ impl Job {
                 "It continues where it stopped, and scores no row twice.",
             ),
         };
-        // A confirmation dialog belongs to one run, so that a page that is open for long does not ask about
-        // another.
-        let run = self.runs.last().map(|seen| seen.id.as_str()).unwrap_or_default();
+        // The dialog's id includes the run, so that a dialog left open does not carry over to a later run.
+        let run = self.runs.last().map(|run_view| run_view.id.as_str()).unwrap_or_default();
         PageAction {
             id: format!("{verb}-{run}"),
             call: "SteerJob",
@@ -245,9 +244,9 @@ fn show(job: &Job, view: &PageContext) -> Markup {
             div.actions { @for steering in job.allowed_actions() { (job.action(steering, view).offer(view)) } }
         }
         @if let Some(series) = &job.series { (stream_plots::section(series, view)) }
-        @if let Some(seen) = job.active_run() {
-            (job_parts::section(name, seen, view))
-            @if let Some(spec) = &job.spec { (dead_letters(spec, seen)) }
+        @if let Some(run_view) = job.active_run() {
+            (job_parts::section(name, run_view, view))
+            @if let Some(spec) = &job.spec { (dead_letters(spec, run_view)) }
         }
         (missing_dates(job))
         (runs(job, view))
@@ -269,8 +268,8 @@ fn summary(job: &Job, view: &PageContext) -> Markup {
 }
 
 /// Describes how many messages of a stream could not be scored, and where they are stored.
-fn dead_letters(spec: &Spec, seen: &RunView) -> Markup {
-    let sum = |of: fn(&StreamReport) -> u64| job_parts::streams(seen).map(of).sum::<u64>();
+fn dead_letters(spec: &Spec, run_view: &RunView) -> Markup {
+    let sum = |of: fn(&StreamReport) -> u64| job_parts::streams(run_view).map(of).sum::<u64>();
     let messages = sum(|stream| stream.messages);
     let dead = sum(|stream| stream.dead);
     html! {
@@ -302,8 +301,8 @@ fn missing_dates(job: &Job) -> Markup {
 
 fn runs(job: &Job, view: &PageContext) -> Markup {
     let newest: Vec<RunView> = job.runs.iter().rev().cloned().collect();
-    let has_bad_rows = newest.iter().any(|seen| seen.bad_rows() > 0);
-    let fed = newest.first().map(|seen| seen.run.fed.as_str()).filter(|fed| !fed.is_empty());
+    let has_bad_rows = newest.iter().any(|run_view| run_view.bad_rows() > 0);
+    let fed = newest.first().map(|run_view| run_view.run.fed.as_str()).filter(|fed| !fed.is_empty());
     html! {
         section {
             (heading("Runs", &format!("starling describe job {}", job.resource.name)))
@@ -393,9 +392,9 @@ mod tests {
 
     #[test]
     fn what_is_possible_follows_from_the_last_run() {
-        let changed = |mut seen: RunView| {
-            seen.run.revision = 6;
-            seen
+        let changed = |mut run_view: RunView| {
+            run_view.run.revision = 6;
+            run_view
         };
         for (runs, expected) in [
             (vec![], vec![JobAction::Run]),

@@ -1,5 +1,5 @@
 //! Shows the work of each node for the current run of a job: parts of a batch, or partitions of a stream. A part is
-//! a share of the input that one node scores.
+//! a share of the input that one node scores. Its type is `Partition`, and `on` names the node that works on it.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use super::view::PageContext;
 /// Maximum number of parts that are listed one by one.
 const DISPLAYED_MAX: usize = 20;
 
-/// A part with its number. The part of a stream has the id of its node.
+/// A part with its number. A stream has one part per node, numbered by the node's id.
 type NumberedPart = (String, Partition);
 
 const PARTS: HtmlTable<'static, NumberedPart> =
@@ -124,14 +124,14 @@ pub(super) fn streams(run_view: &RunView) -> impl Iterator<Item = &StreamReport>
 }
 
 pub(super) fn section(job: &str, run_view: &RunView, view: &PageContext) -> Markup {
-    let describes = format!("starling describe job {job}");
+    let command = format!("starling describe job {job}");
     if streams(run_view).next().is_some() {
-        return html! { section { (heading("Nodes", &describes)) (NODES.excerpt(&run_view.parts, view)) } };
+        return html! { section { (heading("Nodes", &command)) (NODES.excerpt(&run_view.parts, view)) } };
     }
     html! {
         (progress(run_view, view))
         section {
-            (heading("Parts", &describes))
+            (heading("Parts", &command))
             @match (run_view.run.state, run_view.run.on) {
                 (RunStage::Scoring, _) => (scoring(run_view, view)),
                 (RunStage::Planning, Some(on)) => {
@@ -180,11 +180,11 @@ fn scoring(run_view: &RunView, view: &PageContext) -> Markup {
     let open: Vec<NumberedPart> =
         run_view.parts.iter().filter(|(_, part)| !part.is_done()).cloned().collect();
     let done = run_view.parts.len() - open.len();
-    let scored = open.iter().filter(|(_, part)| part.on.is_some()).count();
-    let waiting = (run_view.run.parts as usize).saturating_sub(done + scored);
+    let in_progress = open.iter().filter(|(_, part)| part.on.is_some()).count();
+    let waiting = (run_view.run.parts as usize).saturating_sub(done + in_progress);
     html! {
         (squares(run_view))
-        p.soft.small { "Done: " (done) ", being scored: " (scored) ", waiting: " (waiting) "." }
+        p.soft.small { "Done: " (done) ", being scored: " (in_progress) ", waiting: " (waiting) "." }
         @if !open.is_empty() {
             div.after { (PARTS.excerpt(&open[..open.len().min(DISPLAYED_MAX)], view)) }
         }
@@ -198,8 +198,8 @@ fn squares(run_view: &RunView) -> Markup {
     html! {
         ul.parts aria-hidden="true" {
             @for number in 0..run_view.run.parts {
-                @let (look, words) = known.get(&number).map_or(("", "waits"), |part| square(part));
-                li class=[class(look)] title=(format!("part {number:04}: {words}")) {}
+                @let (css_class, tooltip) = known.get(&number).map_or(("", "waits"), |part| square(part));
+                li class=[class(css_class)] title=(format!("part {number:04}: {tooltip}")) {}
             }
         }
     }

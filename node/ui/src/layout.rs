@@ -101,27 +101,27 @@ fn bottom(view: &PageContext) -> Markup {
 
 /// Offers times in UTC, or in the zone of the node.
 fn times(view: &PageContext) -> Markup {
-    let rendered = zone_name(&view.zone);
-    let own = own_zone();
-    let other = if rendered == "UTC" { zone_name(&own) } else { "UTC" };
+    let current = zone_name(&view.zone);
+    let node_zone = own_zone();
+    let other = if current == "UTC" { zone_name(&node_zone) } else { "UTC" };
     html! {
         form method="post" action=(view.link(&["preferences"])) {
             input type="hidden" name="back" value=(view.here);
-            span { "Times in " (rendered) }
-            @if other != rendered { " " button name="times" value=(other) { "Show " (other) } }
+            span { "Times in " (current) }
+            @if other != current { " " button name="times" value=(other) { "Show " (other) } }
         }
     }
 }
 
 fn colours(view: &PageContext) -> Markup {
-    let others = [("system", "Your system's"), ("light", "Light"), ("dark", "Dark")];
-    let rendered = view.colours.unwrap_or("system");
+    let themes = [("system", "Your system's"), ("light", "Light"), ("dark", "Dark")];
+    let current = view.colours.unwrap_or("system");
     html! {
         form method="post" action=(view.link(&["preferences"])) {
             input type="hidden" name="back" value=(view.here);
             span { "Colors" }
-            @for (value, words) in others.into_iter().filter(|(value, _)| *value != rendered) {
-                " " button name="colours" value=(value) { (words) }
+            @for (value, label) in themes.into_iter().filter(|(value, _)| *value != current) {
+                " " button name="colours" value=(value) { (label) }
             }
         }
     }

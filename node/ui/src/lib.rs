@@ -3,11 +3,11 @@
 //!
 //! # Add a page
 //!
-//! 1. A file such as `events.rs` with three functions, like `rollouts.rs`: `gather(&AdminApi)` returns a
-//!    plain struct, `show(&Events, &PageContext) -> Markup` is pure and tested with literal structs, and
+//! 1. Add a file such as `events.rs` with three functions, like `rollouts.rs`: `gather(&AdminApi)` returns a
+//!    plain struct, `show(&Events, &PageContext) -> Markup` renders it without I/O, and
 //!    `page(PageRequest) -> Page` joins them with `page_request.page(title, &content)`.
-//! 2. Its route in [`router`], and its path with the smallest role in `servers/endpoints.rs`.
-//! 3. A line in `calls!` of `admin_client.rs` for each missing call. Read lists with `stale: true`: the
+//! 2. Add its route to [`router`], and its path with the lowest permitted role to `servers/endpoints.rs`.
+//! 3. Add a line to `calls!` of `admin_client.rs` for each missing call. Read lists with `stale: true`: the
 //!    page is up to date five seconds later anyway, and the leader is left alone. Answers that only the
 //!    leader has are shared through `LeaderCache`.
 //!    A call that takes seconds goes through `BackgroundCalls`, as in `model/drift/`.
@@ -23,7 +23,7 @@
 //! (see `nodes.rs`), and `offer_with` adds fields to the dialog (see `silences.rs`). Its form goes to a path
 //! of its own below the page, with its role in `servers/endpoints.rs`. The handler takes `Form<ActionForm>`,
 //! passes `request` on as the request id, and ends with `page_request.done(&["nodes"])`. If the call expects an
-//! epoch or revision, set `seen`, and read it with a form type of your own.
+//! epoch or revision, set `PageAction::seen` to the one that the page shows, and read it with a form type of your own.
 //!
 //! # Add a plot
 //!
@@ -89,11 +89,11 @@ pub fn web_ui(node: &Arc<Node>) -> WebUi {
 }
 
 fn router(node: &Arc<Node>) -> Router {
-    let in_frame = UiState::new(node);
+    let ui_state = UiState::new(node);
     // Files are passed on in chunks, and not kept in memory as pages are.
     let files: Router<Arc<Node>> = Router::new()
         .route("/ui/query/{file}", get(query::file))
-        .layer(from_fn_with_state(in_frame.clone(), frame::page_middleware));
+        .layer(from_fn_with_state(ui_state.clone(), frame::page_middleware));
     Router::new()
         .route("/ui", any(|| async { Redirect::to("ui/") }))
         .route("/ui/", get(overview::page))
@@ -137,9 +137,9 @@ fn router(node: &Arc<Node>) -> Router {
         .route("/ui/preferences", post(sign_in::prefer))
         .route("/ui/assets/{name}", get(assets::file))
         .route("/ui/{*rest}", any(no_such_page))
-        // The frame has already read the form, up to a limit of its own.
+        // `page_middleware` has already read the form, up to a limit of its own.
         .layer(DefaultBodyLimit::disable())
-        .layer(from_fn_with_state(in_frame, frame::page_middleware))
+        .layer(from_fn_with_state(ui_state, frame::page_middleware))
         .layer(CompressionLayer::new())
         .layer(from_fn_with_state(node.control.clone(), frame::on_control))
         .merge(files)

@@ -108,7 +108,7 @@ fn without_colours(text: &str) -> String {
     parts.fold(first, |text, part| text + part.split_once('m').map_or("", |(_, rest)| rest))
 }
 
-/// Reads a time in the address: with its zone, or as a form sends it.
+/// Parses the query parameter `name` as a time. A time without an offset, as forms send it, is in the page's zone.
 fn moment(view: &PageContext, name: &str) -> Result<Option<Timestamp>, Status> {
     let text = view.parameter(name);
     if text.is_empty() {
@@ -127,6 +127,7 @@ pub(super) async fn gather(
     view: &PageContext,
     node_id: Option<u64>,
 ) -> Result<LogData, Status> {
+    // In the request, 0 means that there is no time limit.
     let micros = |at: Option<Timestamp>| at.map_or(0, |at| at.as_microsecond().max(1) as u64);
     let request = LogsRequest {
         lines: LINES_MAX,
@@ -202,7 +203,8 @@ pub(super) fn model_section(log: &LogData, model: &str, view: &PageContext) -> M
     } }
 }
 
-/// Leaves out the spans and the module before the message. The fields begin with the first word such as `model=eta`.
+/// Splits `span: starling_x::y: load failed model=eta` into `load failed` and `model=eta`. The fields begin at the
+/// first `name=value` word that is not between backticks.
 fn message_and_fields(text: &str) -> (&str, &str) {
     let text = text
         .match_indices("starling_")
@@ -226,6 +228,7 @@ fn message_and_fields(text: &str) -> (&str, &str) {
 
 /// The message, with the reason if a field has one.
 fn sentence(message: &str, fields: &str) -> String {
+    // A field's value ends where the next field begins, just as a message does.
     let reason = ["reason=", "error="]
         .into_iter()
         .find_map(|name| Some(message_and_fields(fields.split_once(name)?.1).0));
@@ -323,17 +326,19 @@ fn level(level: &str) -> Markup {
     }
 }
 
-pub(super) async fn page(visit: PageRequest) -> Page {
-    let PageRequest { view, api } = &visit;
-    let log = gather(api, view, None).await;
+pub(super) async fn page(page_request: PageRequest) -> Page {
+    let PageRequest { view, api } = &page_request;
+    let only_node = None;
+    let has_all_nodes = true;
+    let log = gather(api, view, only_node).await;
     let content = html! {
         div.lead {
             div { h1 { "Logs of all nodes" } }
             (command("starling logs --all-nodes"))
         }
-        (show(&log, true, view))
+        (show(&log, has_all_nodes, view))
     };
-    visit.page("Logs", &content)
+    page_request.page("Logs", &content)
 }
 
 #[cfg(test)]

@@ -97,7 +97,7 @@ impl From<&Route> for ModelRow {
     }
 }
 
-/// Adds the current metrics of the models. Otherwise the rows show the totals since each route last changed.
+/// Adds the current metrics of the models. Without them, the rows show the totals since each route last changed.
 pub(super) fn add_signals(models: &mut [ModelRow], signals: &SignalsResponse) {
     let mut by_model: BTreeMap<&str, Vec<&SignalValue>> = BTreeMap::new();
     for signal in &signals.signals {

@@ -94,8 +94,8 @@ fn versions_on_node(node_id: u64, versions: Vec<Version>) -> Vec<NodeVersion> {
     let to_row = |Version { model, label, loaded_on, missing_on, .. }: Version| {
         let absence = missing_on.into_iter().find(|absence| absence.node_id == node_id);
         let missing = absence.map(|absence| absence.reason);
-        let is_held = missing.is_some() || loaded_on.contains(&node_id);
-        is_held.then(|| NodeVersion { name: format!("{model} {label}"), model, missing })
+        let is_placed_here = missing.is_some() || loaded_on.contains(&node_id);
+        is_placed_here.then(|| NodeVersion { name: format!("{model} {label}"), model, missing })
     };
     let mut node_versions: Vec<NodeVersion> = versions.into_iter().filter_map(to_row).collect();
     node_versions.sort_by_key(|version| version.missing.is_none());
@@ -119,6 +119,7 @@ async fn gather(api: &AdminApi, view: &PageContext, node_id: u64) -> Result<Node
 
 fn show(page: &NodePage, view: &PageContext) -> Markup {
     let NodePage { node, address, series, node_versions, log } = page;
+    let has_all_nodes = false;
     let role = match (node.leads, node.votes) {
         (true, _) => "Leader",
         (false, true) => "Voting member",
@@ -155,7 +156,7 @@ fn show(page: &NodePage, view: &PageContext) -> Markup {
         }
         section {
             (heading("Log", &format!("starling logs --node {}", node.id)))
-            (logs::show(log, false, view))
+            (logs::show(log, has_all_nodes, view))
             @if view.may("Logs") {
                 p.more { a href=(view.link(&["logs"])) { "Search the logs of all nodes" } }
             }
@@ -221,13 +222,14 @@ pub(super) struct RemoveForm {
 }
 
 pub(super) async fn remove(
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(node_id): Path<u64>,
     Form(RemoveForm { request, anyway }): Form<RemoveForm>,
 ) -> Result<Response, PageError> {
-    let level = visit.api.cluster_status(ClusterStatusRequest::default()).await?.feature_level;
+    let level = page_request.api.cluster_status(ClusterStatusRequest::default()).await?.feature_level;
+    // With `if_safe`, the cluster refuses a removal that could lose data. Older feature levels lack this check.
     let if_safe = !anyway && level >= HANDOVER_SINCE.get();
-    let (text, is_refusal) = match visit
+    let (text, may_lose_data) = match page_request
         .api
         .remove_node(RemoveNodeRequest { node_id, request_id: request.clone(), if_safe })
         .await
@@ -238,15 +240,16 @@ pub(super) async fn remove(
         Err(status) if is_removal(&status, REMOVAL_IN_PROGRESS) => (status.message().to_owned(), false),
         answer => {
             answer?;
-            return Ok(visit.done(&["nodes"]).await?.into_response());
+            return Ok(page_request.done(&["nodes"]).await?.into_response());
         }
     };
-    let (title, button, request) = if is_refusal {
+    // Forcing the removal is a new request. Waiting for a removal in progress repeats the same request id.
+    let (title, button, request) = if may_lose_data {
         (format!("Removing node {node_id} may lose data"), "Remove anyway", Uuid::now_v7().to_string())
     } else {
         (format!("Node {node_id} is being removed"), "Wait for the result", request)
     };
-    let view = &visit.view;
+    let view = &page_request.view;
     let id = node_id.to_string();
     let content = html! {
         section {
@@ -254,16 +257,17 @@ pub(super) async fn remove(
             p { (text) "." }
             form method="post" action=(view.link(&["nodes", &id, "remove"])) {
                 input type="hidden" name="request" value=(request);
-                input type="hidden" name="anyway" value=(anyway || is_refusal);
+                input type="hidden" name="anyway" value=(anyway || may_lose_data);
                 div.actions {
-                    button.risky[is_refusal] { (button) }
+                    button.risky[may_lose_data] { (button) }
                     a href=(view.link(&["nodes"])) { "Back to the nodes" }
                 }
             }
         }
     };
-    let status = if is_refusal { StatusCode::CONFLICT } else { StatusCode::ACCEPTED };
-    Ok((status, layout::page(view, &title, false, &content)).into_response())
+    let status = if may_lose_data { StatusCode::CONFLICT } else { StatusCode::ACCEPTED };
+    let is_live = false;
+    Ok((status, layout::page(view, &title, is_live, &content)).into_response())
 }
 
 #[cfg(test)]

@@ -200,6 +200,7 @@ fn show(nodes: &[NodeRow], view: &PageContext) -> Markup {
         @if view.may("Logs") {
             p.more { a href=(view.link(&["logs"])) { "Search the logs of all nodes" } }
         }
+        // For a user who may not drain, `offer` names the required role instead of showing a button.
         @if let Some(first) = nodes.first() && !view.may("DrainNode") {
             div.after { (drain_or_undrain(first, view).offer(view)) }
         }

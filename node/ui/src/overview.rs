@@ -48,7 +48,7 @@ struct Overview {
     missing: Vec<String>,
 }
 
-/// Fails only if this node has no state. Parts that cannot be fetched are listed as missing.
+/// Fails only if the nodes cannot be listed. Other parts that cannot be fetched are listed as missing.
 async fn gather(api: &AdminApi) -> Result<Overview, Status> {
     let (overview, events, routes, signals, nodes, rollouts, jobs) = tokio::join!(
         api.overview(),
@@ -202,7 +202,7 @@ fn finding(found: &Finding, now: Timestamp, view: &PageContext) -> Markup {
             div.what {
                 h2 {
                     (subject::link(about, view))
-                    // The subject of an alert is another object.
+                    // If `about` is an alert, `kind` and `name` identify the object for which it fires.
                     @if kind != about_kind && !name.is_empty() {
                         " for " (subject::link(&format!("{kind} {name}"), view))
                     }

@@ -9,7 +9,7 @@ use super::plot_labels::{self, HEIGHT_PX, LabelBox};
 use super::view::PageContext;
 
 /// Mantissas at which an axis may end. Their halves are short numbers too.
-const ROUND: [f64; 7] = [1.0, 1.2, 1.6, 2.0, 4.0, 6.0, 8.0];
+const ROUND_MANTISSAS: [f64; 7] = [1.0, 1.2, 1.6, 2.0, 4.0, 6.0, 8.0];
 /// The range of a quantity that may have any value.
 pub(crate) const UNBOUNDED: RangeInclusive<f64> = f64::NEG_INFINITY..=f64::INFINITY;
 /// Values of a sparkline are drawn in this height.
@@ -74,6 +74,7 @@ impl Axis {
         };
         let low = low.max(*range.start());
         let high = high.min(*range.end());
+        // Widen an axis of zero length: upward if the range allows it, and otherwise downward.
         let high = if high > low { high } else { (low + 1.0).min(*range.end()) };
         let low = if high > low { low } else { (high - 1.0).max(*range.start()) };
         let digits = match high - low {
@@ -84,7 +85,7 @@ impl Axis {
         Self { low, high, digits }
     }
 
-    /// A value with the digits of the axis, and more if it needs them to have three significant ones.
+    /// Formats a value with the axis's number of decimals, or with more if three significant digits need them.
     fn number(self, value: f64) -> String {
         let significant = (2.0 - value.abs().log10().floor()).clamp(0.0, 6.0) as usize;
         let needed = shortest(value, significant).split_once('.').map_or(0, |(_, digits)| digits.len());
@@ -107,8 +108,8 @@ fn round_up(number: f64) -> f64 {
         return 1.0;
     }
     let power = 10_f64.powf(number.log10().floor());
-    // Without the tolerance, 0.3 would not be found to be three times 0.1.
-    let mantissa = ROUND.into_iter().find(|round| number <= round * power * (1.0 + 1e-9));
+    // The tolerance keeps a floating-point error from pushing a round number up to the next mantissa.
+    let mantissa = ROUND_MANTISSAS.into_iter().find(|round| number <= round * power * (1.0 + 1e-9));
     mantissa.unwrap_or(10.0) * power
 }
 
@@ -185,8 +186,9 @@ impl Plot<'_> {
         let x = |at: Timestamp| x(at).clamp(0.0, 100.0);
         let high = label(axis.high);
         let middle = label((axis.low + axis.high) / 2.0);
-        // Above the highest limit there is no room for its label.
+        // The label of a limit near the top goes below its line, because there is no room above it.
         let limit_dy = |limit: f64| if axis.y(limit) < 15.0 { 14.0 } else { -5.0 };
+        // The areas taken by other labels, which the labels of changes must avoid.
         let mut covered =
             vec![LabelBox::at_left_edge(&high, 12.0), LabelBox::at_left_edge(&middle, HEIGHT_PX / 2.0 - 4.0)];
         covered.extend(self.limit.map(|(limit, words)| {
@@ -278,10 +280,11 @@ fn percent(share: f64) -> String {
     format!("{share:.2}%")
 }
 
-/// A sparkline, for tables. Unknown values are NaN and leave a gap. Integer steps from value to value keep
-/// long lists small.
+/// A sparkline, for tables. Unknown values are NaN and leave a gap. The path uses relative integer
+/// coordinates, which keep the HTML of long tables small.
 pub(crate) fn sparkline(values: &[f64]) -> Markup {
-    let axis = Axis::new(values.iter().copied().filter(|value| value.is_finite()), true, &UNBOUNDED);
+    let is_from_zero = true;
+    let axis = Axis::new(values.iter().copied().filter(|value| value.is_finite()), is_from_zero, &UNBOUNDED);
     let mut path = String::new();
     let mut before = None;
     for (index, value) in values.iter().enumerate() {

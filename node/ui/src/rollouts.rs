@@ -25,7 +25,7 @@ pub(super) struct RolloutRow {
     pub(super) phase: RolloutPhase,
     pub(super) ending: RolloutEnding,
     pub(super) reason: String,
-    /// The present stage, counted from 1, and the number of all.
+    /// The present stage, counted from 1, and the total number of stages.
     pub(super) stage: u32,
     pub(super) stages: u32,
     pub(super) started: Option<Timestamp>,
@@ -138,7 +138,7 @@ pub(super) fn link(rollout: &RolloutRow, view: &PageContext) -> Markup {
     html! { a class=[wrap_class(name)] href=(view.link(&["rollouts", name])) { (name) } }
 }
 
-/// All rollouts, the newest first.
+/// All rollouts: unfinished ones before finished ones, and the newest first within each group.
 pub(super) async fn gather(api: &AdminApi) -> Result<Vec<RolloutRow>, Status> {
     let known = ListRolloutsRequest { stale: true, ..ListRolloutsRequest::default() };
     let rollouts = api.list_rollouts(known).await?.rollouts;

@@ -53,7 +53,7 @@ impl ActiveSilence {
     }
 }
 
-/// This node's time `now` is used if the leader's time is not known.
+/// Returns the alert's silences that are active by the leader's clock, or by this node's `now` if that is not known.
 pub(super) async fn gather(
     api: &AdminApi,
     alert: &str,
@@ -70,16 +70,16 @@ pub(super) fn list(alert: &str, silences: &[ActiveSilence], view: &PageContext) 
             section {
                 header { h2 { "Silenced" } }
                 ul.under {
-                    @for held in silences {
-                        li id=(format!("silence-{}", held.name)) {
+                    @for active in silences {
+                        li id=(format!("silence-{}", active.name)) {
                             div {
                                 span.long {
-                                    "No notifications of " (held.silence.alert)
-                                    @if let Some(only) = &held.silence.only { " for " (only) }
-                                    " until " (view.time(held.until))
-                                    @if !held.silence.comment.is_empty() { ": " (held.silence.comment) }
+                                    "No notifications of " (active.silence.alert)
+                                    @if let Some(only) = &active.silence.only { " for " (only) }
+                                    " until " (view.time(active.until))
+                                    @if !active.silence.comment.is_empty() { ": " (active.silence.comment) }
                                 }
-                                (held.end(alert, view).offer(view))
+                                (active.end(alert, view).offer(view))
                             }
                         }
                     }
@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    fn held(alert: &str, only: Option<&str>, until: &str) -> Option<ActiveSilence> {
+    fn active(alert: &str, only: Option<&str>, until: &str) -> Option<ActiveSilence> {
         let (name, document) = Silence::declare(alert, only, until.parse().unwrap(), "moves <b>&\"");
         let resource = Resource { name, uid: 7, document: document.to_string(), ..Resource::default() };
         ActiveSilence::new(resource, "errors", "2026-12-22T14:32:07Z".parse().unwrap())
@@ -185,13 +185,13 @@ mod tests {
             ("errors", "2026-12-22T14:00:00Z", false),
             ("latency", "2026-12-22T15:00:00Z", false),
         ] {
-            assert_eq!(held(alert, None, until).is_some(), expected, "{alert} {until}");
+            assert_eq!(active(alert, None, until).is_some(), expected, "{alert} {until}");
         }
     }
 
     #[test]
     fn people_on_call_add_and_end_silences() {
-        let silence = held("errors", Some("model eta"), "2026-12-22T15:00:00Z").unwrap();
+        let silence = active("errors", Some("model eta"), "2026-12-22T15:00:00Z").unwrap();
         let html = |role| {
             let view = PageContext::for_test("/ui/alerts/errors", role);
             let list = list("errors", std::slice::from_ref(&silence), &view).into_string();

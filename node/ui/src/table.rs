@@ -10,7 +10,7 @@ use super::parts;
 use super::view::PageContext;
 
 /// Maximum number of rows of one page.
-const ROWS: usize = 50;
+const PAGE_ROWS: usize = 50;
 
 pub(crate) struct HtmlTable<'a, Row> {
     /// Kind of the rows, such as `model`. Ids of rows begin with it.
@@ -23,7 +23,7 @@ pub(crate) struct HtmlTable<'a, Row> {
 
 pub(crate) struct ColumnDef<Row> {
     pub(crate) title: &'static str,
-    /// `num` for numbers; `wide` if phones leave the column out.
+    /// CSS classes: `num` for numbers, and `wide` for a column that only wide screens show.
     pub(crate) class: &'static str,
     pub(crate) key: fn(&Row) -> SortKey,
     /// Content of a cell. A column without any content is left out.
@@ -42,11 +42,12 @@ pub(crate) enum SortKey {
 impl<Row> HtmlTable<'_, Row> {
     /// Shows the rows that the URL selects, with links to others.
     pub(crate) fn list(&self, rows: &[Row], view: &PageContext) -> Markup {
+        let allows_sorting = true;
         let filter = view.parameter("filter");
         let found = self.ordered(rows, filter, view.parameter("sort"));
         let (page, last, visible) = window(found.len(), view.parameter("page"));
         html! {
-            @if rows.len() > ROWS || !filter.is_empty() {
+            @if rows.len() > PAGE_ROWS || !filter.is_empty() {
                 form.fields {
                     @if !view.parameter("sort").is_empty() {
                         input type="hidden" name="sort" value=(view.parameter("sort"));
@@ -57,12 +58,12 @@ impl<Row> HtmlTable<'_, Row> {
             @if found.is_empty() {
                 p.more.soft { "No name contains “" (filter) "”." }
             } @else {
-                (self.draw(&found[visible], view, true))
+                (self.draw(&found[visible], view, allows_sorting))
             }
             @if last > 1 {
                 p.more {
-                    @if page > 1 { a href=(page_address(view, page - 1)) { "Previous " (ROWS) } " " }
-                    @if page < last { a href=(page_address(view, page + 1)) { "Next " (ROWS) } " " }
+                    @if page > 1 { a href=(page_address(view, page - 1)) { "Previous " (PAGE_ROWS) } " " }
+                    @if page < last { a href=(page_address(view, page + 1)) { "Next " (PAGE_ROWS) } " " }
                     span.soft { "Page " (page) " of " (last) ", " (count(found.len() as u64)) " rows" }
                 }
             }
@@ -78,7 +79,8 @@ impl<Row> HtmlTable<'_, Row> {
 
     /// Shows a few rows of a longer list, in their order.
     pub(crate) fn excerpt(&self, rows: &[Row], view: &PageContext) -> Markup {
-        self.draw(&rows.iter().collect::<Vec<_>>(), view, false)
+        let allows_sorting = false;
+        self.draw(&rows.iter().collect::<Vec<_>>(), view, allows_sorting)
     }
 
     fn ordered<'r>(&self, rows: &'r [Row], filter: &str, sort: &str) -> Vec<&'r Row> {
@@ -97,7 +99,7 @@ impl<Row> HtmlTable<'_, Row> {
         keyed.into_iter().map(|(_, row)| row).collect()
     }
 
-    fn draw(&self, rows: &[&Row], view: &PageContext, is_list: bool) -> Markup {
+    fn draw(&self, rows: &[&Row], view: &PageContext, allows_sorting: bool) -> Markup {
         let has_content =
             |column: &&ColumnDef<Row>| rows.iter().any(|row| (column.cell)(row, view).is_some());
         let columns: Vec<&ColumnDef<Row>> = self.columns.iter().filter(has_content).collect();
@@ -105,7 +107,7 @@ impl<Row> HtmlTable<'_, Row> {
             table {
                 thead { tr {
                     @for column in &columns {
-                        @let is_sortable = is_list && rows.iter().any(|row| (column.key)(row) != SortKey::Nothing);
+                        @let is_sortable = allows_sorting && rows.iter().any(|row| (column.key)(row) != SortKey::Nothing);
                         (head(column.title, column.class, is_sortable, view))
                     }
                 } }
@@ -161,10 +163,10 @@ fn page_address(view: &PageContext, page: usize) -> String {
 
 /// The page that the URL selects, the number of pages, and the rows on this one.
 fn window(rows: usize, page: &str) -> (usize, usize, Range<usize>) {
-    let last = rows.div_ceil(ROWS).max(1);
+    let last = rows.div_ceil(PAGE_ROWS).max(1);
     let page = page.parse::<usize>().unwrap_or(1).clamp(1, last);
-    let first = (page - 1) * ROWS;
-    (page, last, first..(first + ROWS).min(rows))
+    let first = (page - 1) * PAGE_ROWS;
+    (page, last, first..(first + PAGE_ROWS).min(rows))
 }
 
 #[cfg(test)]
@@ -242,7 +244,7 @@ mod tests {
             TABLE.visible_rows(&rows, &view).into_iter().map(|(_, number)| *number).collect();
         assert_eq!(numbers, (50..100).collect::<Vec<_>>());
         let visible = TABLE.list(&rows, &view).into_string();
-        assert_eq!(visible.matches("<tr id=").count(), ROWS);
+        assert_eq!(visible.matches("<tr id=").count(), PAGE_ROWS);
         assert!(visible.contains(r#"href="?filter=m&amp;sort=Failed&amp;page=3">Next 50</a>"#), "{visible}");
     }
 }

@@ -68,7 +68,7 @@ impl PageContext {
         }
     }
 
-    /// Relative address of a page below `/ui/`, such as `models`, `eta`. Without names: the overview.
+    /// Returns a relative link: `["models", "eta"]` leads to `/ui/models/eta`, and an empty list to the overview.
     pub(crate) fn link(&self, names: &[&str]) -> String {
         let mut link = match self.path.matches('/').count() {
             0 => "./".to_owned(),
@@ -167,6 +167,7 @@ fn origin<B>(request: &Request<B>) -> String {
     let host = host.or_else(|| Some(request.uri().authority()?.as_str())).unwrap_or("HOST:8000");
     let has_tls = match header("x-forwarded-proto") {
         Some(scheme) => scheme == "https",
+        // `is_private` means that the connection uses TLS.
         None => request.extensions().get::<Peer>().is_some_and(Peer::is_private),
     };
     format!("{}://{host}", if has_tls { "https" } else { "http" })

@@ -29,23 +29,24 @@ const ALERT_WINDOW: Duration = Duration::from_hours(24);
 /// The others, such as the outputs, are compared with the earlier period, so that storing a reference hides no
 /// drift.
 pub(super) async fn for_alerts(
-    recording: LoggedTables,
+    tables: LoggedTables,
     reference: Option<&str>,
     outputs: &LoggedOutputs,
 ) -> Result<DriftResult, RowsError> {
-    let query = async |sql| run_query(&recording, sql).await;
+    let query = async |sql| run_query(&tables, sql).await;
     let reference = reference.map(parse).transpose()?;
     let ignored = reference.as_ref().map(DriftReference::ignored).unwrap_or_default();
-    let logged = LoggedRows { model: &recording.model, condition: None, outputs, ignored: &ignored, query };
+    let logged = LoggedRows { model: &tables.model, condition: None, outputs, ignored: &ignored, query };
     let before = SqlPeriod::between(default_lookback(ALERT_WINDOW), ALERT_WINDOW);
     let now = SqlPeriod::last(ALERT_WINDOW);
     let or_empty = |report| match report {
         Err(ScoringError::TooFewRows(_)) => Ok(DriftReport::default()),
         other => other.map_err(|error| RowsError::Refused(error.to_string())),
     };
-    let earlier = or_empty(logged.against_period(&before, &now, &[], &DeclaredColumns::default()).await)?;
+    let no_parts = &[];
+    let earlier = or_empty(logged.against_period(&before, &now, no_parts, &DeclaredColumns::default()).await)?;
     let report = match reference {
-        Some(reference) => or_empty(logged.against_reference(&reference, &now, &[]).await)?,
+        Some(reference) => or_empty(logged.against_reference(&reference, &now, no_parts).await)?,
         None => DriftReport::default(),
     };
     let rows = report.rows.max(earlier.rows);
@@ -54,25 +55,25 @@ pub(super) async fn for_alerts(
     let predictions = predictions.unwrap_or_else(|error| {
         PredictionDrift::unknown(match error {
             ScoringError::TooFewRows(reason) => reason,
-            // The error may quote logged values.
-            _ => format!("the check failed; `starling drift {}` shows why", recording.model),
+            // The error's own text is withheld, because it may quote logged values.
+            _ => format!("the check failed; `starling drift {}` shows why", tables.model),
         })
     });
     Ok(DriftResult { rows, columns, drifted, predictions })
 }
 
-/// Writes a `DriftResponse` to the file.
+/// Runs the comparison for the admin API, and writes the encoded `DriftResponse` to `out`.
 pub(super) async fn compare(
-    recording: LoggedTables,
+    tables: LoggedTables,
     question: DriftQuestion,
     out: &Path,
 ) -> Result<LogWorkReply, RowsError> {
     let DriftQuestion { last, until_unix_us, baseline, condition, parts, outputs } = question;
-    let query = async |sql| run_query(&recording, sql).await;
+    let query = async |sql| run_query(&tables, sql).await;
     let ignored =
         if let Baseline::Reference(reference) = &baseline { parse(reference)?.ignored() } else { Vec::new() };
     let logged = LoggedRows {
-        model: &recording.model,
+        model: &tables.model,
         condition: condition.as_deref(),
         outputs: &outputs,
         ignored: &ignored,
@@ -90,6 +91,7 @@ pub(super) async fn compare(
     };
     let mut response = match (report, baseline) {
         (Ok(report), Baseline::Earlier(_)) => report.into_response(),
+        // Columns that the reference lacks, such as the outputs, are compared with the default earlier period.
         (Ok(report), Baseline::Reference(_)) => {
             match logged
                 .against_period(&period(default_lookback(last), last), &now, &[], &DeclaredColumns::default())
@@ -117,15 +119,15 @@ fn parse(reference: &str) -> Result<DriftReference, RowsError> {
         .map_err(|error| RowsError::Refused(format!("the reference cannot be read: {error}")))
 }
 
-async fn run_query(recording: &LoggedTables, sql: String) -> Result<NamedTempFile, ScoringError> {
+async fn run_query(tables: &LoggedTables, sql: String) -> Result<NamedTempFile, ScoringError> {
     let file = tempfile::Builder::new().suffix(".parquet").tempfile();
     let file = file.map_err(|error| ScoringError::Setup(error.to_string()))?;
-    let recordings = std::slice::from_ref(recording);
+    let all_tables = std::slice::from_ref(tables);
     // NaN is kept, as in `starling drift`, which runs the same queries.
     let extra_tables = ExtraTables { keeps_nan: true, ..ExtraTables::default() };
     match Box::pin(write_query_result(
         &sql,
-        recordings,
+        all_tables,
         &extra_tables,
         Some(SinkFormat::Parquet),
         file.path(),
@@ -135,7 +137,7 @@ async fn run_query(recording: &LoggedTables, sql: String) -> Result<NamedTempFil
         Ok(_) => Ok(file),
         Err(RowsError::NothingRecorded) => Err(ScoringError::TooFewRows(format!(
             "no prediction of {} has been logged yet; a model with `capture` logs its predictions from the next request on",
-            recording.model
+            tables.model
         ))),
         Err(error) => Err(ScoringError::Setup(error.to_string())),
     }

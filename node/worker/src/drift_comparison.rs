@@ -1,5 +1,6 @@
 //! Detects drift, for `starling drift` and the node's worker. Rows of the inference log are compared with an
-//! earlier period, or with a reference: a stored summary of a table, usually the training data.
+//! earlier period, or with a reference: a stored summary of a table, usually the training data. Columns that
+//! repeat one value in all rows of a request (`Repetition`) are tested with a smaller sample size.
 
 mod predictions;
 mod repetition;
@@ -34,7 +35,7 @@ const ROWS_MAX: u64 = 50_000;
 const FILE_ROWS_MAX: u64 = 500;
 /// Fewer rows allow no conclusion.
 pub const ROWS_MIN: u64 = 50;
-/// Without a stated period, the current one is compared with the rest of this time.
+/// By default, the earlier period starts this long before the end of the current one, and ends where that one starts.
 const EARLIER_DEFAULT: Duration = Duration::from_hours(30 * 24);
 
 /// The time from the start of the default earlier period to the end of the current one.
@@ -98,8 +99,8 @@ impl SqlPeriod {
     }
 }
 
-/// The successful predictions of a model that match a condition. The methods fail with [`ScoringError::TooFewRows`] if a period
-/// has too few rows.
+/// The successful predictions of a model that match a condition. The methods fail with [`ScoringError::TooFewRows`]
+/// if a period has too few rows.
 pub struct LoggedRows<'a, Query> {
     pub model: &'a str,
     pub condition: Option<&'a str>,
@@ -175,7 +176,8 @@ where
     Query: AsyncFn(String) -> Result<NamedTempFile, Error>,
     Error: From<ScoringError> + From<RowsError> + Display,
 {
-    /// Compares the inputs and outputs that both periods have.
+    /// Compares the inputs and outputs that both periods have. `parts` are subperiods of `now`, such as its days, which
+    /// also get a result each.
     pub async fn against_period(
         &self,
         before: &SqlPeriod,
@@ -304,8 +306,9 @@ where
         }))
     }
 
-    /// Lists the columns of a query. The log keeps strings as bytes if one that is written with them is not UTF-8, so an
-    /// input may have a column of each type. They become one, of the kind that most of its values have.
+    /// Lists the columns of a query. The inference log stores a batch of strings as bytes if any of them is not UTF-8,
+    /// so an input may have twin columns, such as `x` and `x_binary`. Twins are merged into one column, which counts as
+    /// text if most of its values are UTF-8, and otherwise as files.
     async fn columns(&self, select: &str) -> Result<Vec<SqlColumn>, Error> {
         let first = (self.query)(format!("{select} LIMIT 1")).await?;
         let all = features::columns(path_of(&first)).await?;
@@ -335,7 +338,8 @@ where
         Ok(columns)
     }
 
-    /// Leaves out the rows of job runs that were repeated.
+    /// Selects and counts the rows of a period, except those of job runs that a later run has superseded. An empty
+    /// `versions` selects all versions.
     async fn rows_of(&self, period: &SqlPeriod, versions: &[String]) -> Result<PeriodRows, Error> {
         let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.start);
         table.extend(period.end.as_ref().map(|end| format!(" AND {end}")));
@@ -448,7 +452,7 @@ where
         }
         match (self.query)(format!("SELECT {facts} FROM ({few})")).await {
             Ok(file) => sample.files.push(file),
-            // Nodes of earlier releases lack the function.
+            // Nodes of earlier releases lack the SQL function `image_facts`.
             Err(error) if !others.is_empty() => {
                 sample.left_out.extend(files.iter().map(|SqlColumn { name, .. }| {
                     (name.clone(), format!("its files cannot be measured: {error}"))
@@ -460,7 +464,7 @@ where
     }
 }
 
-/// Notes on a reference that an earlier release may have stored.
+/// Advises storing the reference again if it has flaws that references from earlier releases can have.
 fn advice_on(reference: &DriftReference) -> Vec<String> {
     let command =
         format!("`starling drift {} --version {} --reference FILE`", reference.model, reference.version);
@@ -486,7 +490,8 @@ pub fn names_column(name: &str, column: &str) -> bool {
     are_same_name(named_input, input) && (named_element.is_empty() || named_element == element)
 }
 
-/// `sources` has the table's column for each element of a list, which also names it.
+/// Moves the `ignored` columns to `features.left_out`. `sources` maps each element of a list to the table column that
+/// it came from, and ignoring that column also ignores the element.
 pub fn leave_out_ignored(features: &mut FeatureSet, ignored: &[String], sources: &BTreeMap<String, String>) {
     let is_ignored = |column: &String| ignored.iter().any(|name| names_column(name, column));
     for (name, _) in features
@@ -511,8 +516,8 @@ pub fn require_columns<'a>(
     )))
 }
 
-/// Whether a column of the inference log may be this column of the reference. The log may spell its name differently, and
-/// appends the type if an earlier version had an input of the same name with another type.
+/// Whether a column of the inference log may be this column of the reference. The log may spell its name differently,
+/// and appends the type if an earlier version had an input of the same name with another type.
 fn is_logged_as(logged: &str, name: &str, reference: &DriftReference) -> bool {
     let (input, element) = split_element(name);
     let (logged_input, logged_element) = split_element(logged);

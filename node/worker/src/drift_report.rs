@@ -43,7 +43,7 @@ struct ComparedColumn {
 #[derive(Debug, Default)]
 pub struct DriftReport {
     columns: Vec<ComparedColumn>,
-    /// The columns that only an earlier period covers, in addition to those of a reference.
+    /// Columns that the reference (the stored summary of the training data) lacks, compared with an earlier period.
     other_columns: Vec<ComparedColumn>,
     /// Number of rows in the current period.
     pub rows: u64,
@@ -86,7 +86,8 @@ pub(crate) fn kind_of(column: &ReferenceColumn) -> Option<Kind> {
     })
 }
 
-/// `None` if the values cannot be compared.
+/// Tests the values for drift; `None` if they cannot be compared. `divisors` says how many rows of each side count as
+/// one independent sample.
 fn compare(
     column: &str,
     name: String,
@@ -138,7 +139,8 @@ fn compare_measurements(
         one.drift.p_value.total_cmp(&other.drift.p_value).then(other.psi.total_cmp(&one.psi))
     });
     let mean_drift = baseline.mean.as_ref().and_then(|mean| mean.read()?.drift(&current.vectors));
-    // The bins stay those of the measurement that differs most.
+    // Report the stronger of two results: that of the worst measurement, and the drift of the mean vector. The
+    // histogram is that of the worst measurement in either case.
     let verdict = |worst: ComparedColumn| {
         let candidates = [worst.drift.for_embedding(mean_drift.is_some())].into_iter().chain(mean_drift);
         let stronger = |one: &Drift, other: &Drift| {
@@ -195,6 +197,7 @@ impl DriftReport {
             self.leave_out(column, reason);
         }
         self.columns.extend(found);
+        // Compare the share of missing values as an additional column with two categories.
         if baseline.missing + current.missing > 0 {
             let mut named = BTreeMap::from([PRESENT, MISSING].map(|name| (name.to_owned(), 0)));
             named.extend(presence(baseline.count, baseline.missing));

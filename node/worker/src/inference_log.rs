@@ -36,7 +36,7 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// Reads a request, carries it out and reports the result.
 pub fn run() -> Result<(), ScoringError> {
-    // Only a replay needs the locale, so other work continues without it.
+    // Only running a model on logged rows (a replay) needs the locale, so a failure must not stop other work.
     let _ = crate::prepare_locale();
     let request: LogWork = read_request(LogWork::priority)?;
     let may_quote = request.may_quote();
@@ -49,6 +49,7 @@ pub fn run() -> Result<(), ScoringError> {
             LogWorkReply::NothingRecorded { reason: error.to_string() }
         }
         Err(error) => LogWorkReply::Failed {
+            // `logged` moves any quoted request data from the message to the node's log.
             reason: if may_quote { error.to_string() } else { logged(&error.reason()) },
             is_mistake: !matches!(error, RowsError::Storage { .. }),
         },
@@ -110,8 +111,8 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
             for segment in &segments {
                 for (model, found) in read(segment)? {
                     let Some((boot, number)) = journal::number_of(segment) else { continue };
-                    let segment = RunKey { job: format!("{writer}-{boot}"), number };
-                    let left_out = table(&location, &model)?.append(&segment, found).await?;
+                    let run_key = RunKey { job: format!("{writer}-{boot}"), number };
+                    let left_out = table(&location, &model)?.append(&run_key, found).await?;
                     if left_out > 0 {
                         log(&format!(
                             "{left_out} request parameters of model '{model}' are not logged: their names are too long, or its table has the most columns for parameters"
@@ -139,7 +140,7 @@ fn table(location: &str, name: &str) -> Result<InferenceLogTable, RowsError> {
     Ok(InferenceLogTable::at(&format!("{}/{name}", location.trim_end_matches('/')))?.with_speedup(speedup()))
 }
 
-/// The node ends a process that reports nothing for a long time.
+/// Tells the node that this process is still working, because the node ends one that is silent for too long.
 fn report_progress() {
     static REPORTED: Mutex<Option<Instant>> = Mutex::new(None);
     let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -164,7 +165,7 @@ async fn expire_outcomes(location: &str, retention: OutcomeRetention) -> Result<
 }
 
 async fn compact(location: &str, name: &str, expired: Option<ExpiredRows>) -> Result<(), RowsError> {
-    // The condition compares no hashed field.
+    // `parse` takes a hash function for hashed fields. This condition compares none, so a dummy is enough.
     let parse = |ExpiredRows { condition, before }| {
         RowCondition::parse(&condition, |_| String::new()).map(|condition| Expired { condition, before })
     };

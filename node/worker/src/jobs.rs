@@ -1,7 +1,7 @@
 //! `starling work`: a process that a node starts for jobs. It reads one request from standard input, reports
 //! its progress on standard output, and ends with the node.
 //! A run is first planned, which divides its input into parts. Nodes then score the parts, and the output is
-//! committed.
+//! committed. Kept columns are copied from the input to the output. A quarantine collects rows that cannot be scored.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -81,6 +81,7 @@ impl From<RowsError> for Failure {
     fn from(error: RowsError) -> Self {
         // An error of storage or of the model may be transient. An error in rows or columns is not.
         let is_transient = matches!(error, RowsError::Storage { .. } | RowsError::Model(_));
+        // `logged` moves any quoted row data from the message to the node's log.
         let reason = logged(&error.reason());
         Self(if is_transient { Transient(reason) } else { Permanent(reason) })
     }
@@ -103,7 +104,7 @@ struct BatchJob {
 }
 
 impl BatchJob {
-    /// If the plan names no destination, the output is written as nodes of an earlier release write it.
+    /// A plan without a `target` may be shared with nodes of an earlier release, so the output is written their way.
     async fn new(request: &WorkerRequest, plan: Option<&Plan>) -> Result<Self, Failure> {
         let job = job_of(request)?;
         let target = match plan.and_then(|plan| plan.target.clone()) {
@@ -133,7 +134,7 @@ impl BatchJob {
         })
     }
 
-    /// The files that the run skips.
+    /// The files that earlier runs have read, which a job with `only_new` skips. Empty for other jobs.
     async fn files_read(&self) -> Result<FilesRead, RowsError> {
         if self.job.only_new {
             sink::files_read(&self.target, &self.to_template, &self.run).await
@@ -247,7 +248,8 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
     let parameters = job.call_options().request_parameters();
     let mut credentials = CredentialFiles::new(request.config.kafka_properties.as_deref());
     let mut properties = stream::properties(request.config.kafka_properties.as_deref())?;
-    // All jobs of the node share the file with properties. Two jobs in one group would share their messages.
+    // All jobs of the node share the properties file, so a consumer group from it gets a suffix for this job.
+    // Otherwise Kafka would divide the messages among the jobs.
     if let Some(named) = properties.get_mut("group.id") {
         *named = format!("{named}-{group}");
     }
@@ -314,7 +316,7 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<LocalScor
         // Parts go to any node, so one without that kind of device uses what it has.
         wanted => starling_engine::devices::choose(&devices, wanted).unwrap_or(devices),
     };
-    // Trees run on the CPU if it is among the devices.
+    // Tree ensembles run on the CPU if it is among the devices.
     let has_cpu = devices.contains(&Device::Cpu);
     // A GPU may have no memory left for another session. The next device is tried then.
     for device in devices {
@@ -419,6 +421,7 @@ async fn plan_run(
                 .extend(OutputLayout::new(&types, rows.schema_ref(), scorer.mapping.kept.len())?.warnings);
         }
     }
+    // Aim for parts of `PART_SECONDS`. Shrink them so that each node gets several, but not below `PART_SECONDS_MIN`.
     let total_rows = planner.rows();
     let balanced_part_rows = total_rows.div_ceil(u64::from(nodes.max(1)) * PARTS_PER_NODE);
     let rows = if skips_calibration { balanced_part_rows } else { (per_second * PART_SECONDS) as u64 };
@@ -518,11 +521,11 @@ async fn score_part(
     let quarantine = Arc::new(Quarantine::new(Some(path), batch.job.errors_max()));
     // Unreadable lines have no number among the rows. They are reported by the process that reads to the end
     // of the part.
-    let unread =
+    let unreadable_lines =
         if to.is_none() { Arc::clone(&quarantine) } else { Arc::new(Quarantine::new(None, u64::MAX)) };
     let end = to.unwrap_or(u64::MAX);
     let open =
-        async |from: u64| Source::open_part(plan, part, from..end, &selection, Arc::clone(&unread)).await;
+        async |from: u64| Source::open_part(plan, part, from..end, &selection, Arc::clone(&unreadable_lines)).await;
     let mut source = open(from).await?;
     let mut scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
     let inputs = pipeline.model.inputs();
@@ -584,14 +587,14 @@ async fn score_part(
         sink.finish().await.map_err(named)?;
         layout.notice().inspect(|notice| crate::log(notice));
     }
-    // SQLite allows one writer at a time, so the output must be complete.
+    // SQLite allows one writer at a time, so the bad rows are staged only after the output is finished.
     if let Some(bad) = quarantine.finish()? {
         sink::stage_bad_rows(&batch.target, &batch.run, part_name, bad).await?;
     }
     if let Some(notice) = batch.model.get().and_then(|scorer| scorer.model().left_out_notice()) {
         crate::log(&notice);
     }
-    if let Some(reason) = unread.passed().lost_keys() {
+    if let Some(reason) = unreadable_lines.passed().lost_keys() {
         warning = logged(&reason);
     }
     let unknown_categories = UnknownCategories(quarantine.passed().unknown_categories());

@@ -36,7 +36,7 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         }),
     };
     if request.query.labels.is_some() {
-        // The inference log is open by now.
+        // Access is limited to the allowed locations only now, after the files of the inference log were opened.
         crate::allow_locations(&request.places);
         database::configure(request.databases);
     }
@@ -61,7 +61,8 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
     Ok(file.flush()?)
 }
 
-/// Returns the names of a matrix and its columns, as the log has them if the other version logs the matrix.
+/// Returns the name of the matrix input (one tensor with a column per feature) and the names of its columns. If the
+/// other version takes the matrix as one tensor, its names are preferred, because its logged rows use them.
 fn named_matrix(own: &Signature, other: Option<&Signature>) -> Result<Option<(String, Vec<String>)>, String> {
     let logs_matrix = |signature: &&Signature| {
         let matrix = signature.matrix.as_ref().map(|matrix| &matrix.input.name);
@@ -94,7 +95,7 @@ impl ModelLoader for Versions {
             &self.comparison;
         let version = [baseline, candidate][index];
         let (path, signature) = version.model.as_ref().map_err(String::clone)?;
-        // Rows from before an input was dropped still have it.
+        // The list of dropped fields is left empty, because rows logged before an input was dropped still have it.
         if let Some(reason) = not_replayed_reason(signature, &self.hashed, &[]) {
             return Err(reason);
         }

@@ -23,6 +23,7 @@ type ByHash = HashMap<[u8; 32], Arc<KnownToken>>;
 /// Can be queried from every core at little cost.
 #[derive(Default)]
 pub(super) struct TokenCache {
+    /// The tokens that have a `Token` document in the replicated state.
     declared: ArcSwap<ByHash>,
     /// Hashes of the tokens that are derived from the cluster's secrets.
     secret_token_hashes: ArcSwap<Vec<[u8; 32]>>,
@@ -38,7 +39,7 @@ struct KnownToken {
 }
 
 impl TokenCache {
-    /// Returns the caller and role of a token.
+    /// Returns the caller and role of a token, and counts the request against the token's rate limit.
     pub(super) fn identify(&self, token: &str) -> Result<(AuthContext, Role), AuthError> {
         if !tokens::has_valid_checksum(token) {
             return Err(AuthError::UnknownToken);
@@ -46,12 +47,13 @@ impl TokenCache {
         self.identify_hash(&tokens::hash(token))
     }
 
-    /// Does the same for the hash of a token, which the session of a page contains.
+    /// Like [`Self::identify`], but takes the hash of the token, which is what a browser session holds.
     pub(super) fn identify_hash(&self, hash: &[u8; 32]) -> Result<(AuthContext, Role), AuthError> {
         let Some(known) = self.declared.load().get(hash).cloned() else {
             let has_secret = self.secret_token_hashes.load().contains(hash);
-            let admin =
-                AuthContext { code: by_token(true), ..AuthContext::unrestricted(Principal::named("secret")) };
+            let may_push_code = true;
+            let code = by_token(may_push_code);
+            let admin = AuthContext { code, ..AuthContext::unrestricted(Principal::named("secret")) };
             return if has_secret { Ok((admin, Role::Admin)) } else { Err(AuthError::UnknownToken) };
         };
         if known.expires.is_some_and(|expires| expires <= Timestamp::now()) {
@@ -69,7 +71,7 @@ impl TokenCache {
         self.secret_token_hashes.store(Arc::new(hashes));
     }
 
-    /// Follows the log indefinitely.
+    /// Updates the cache whenever this node applies entries of the Raft log.
     pub(super) async fn follow(&self, consensus: &Consensus) {
         let mut applied = consensus.watch_applied();
         loop {

@@ -85,8 +85,8 @@ impl Gpus {
         self.reported.iter().map(|(_, uuid)| uuid.clone()).collect()
     }
 
-    /// Reports only these GPUs from now on. NVML does not list the instances of MIG, so if one is among them, all GPUs
-    /// stay.
+    /// Reports only these GPUs from now on. If a UUID is not in NVML's list, as with a partition of a
+    /// Multi-Instance GPU (MIG), all GPUs continue to be reported.
     pub fn only(mut self, used: &[String]) -> Self {
         let known = self.uuids();
         if used.iter().all(|uuid| known.contains(uuid)) {
@@ -96,18 +96,18 @@ impl Gpus {
     }
 
     /// Adds the load of the busiest GPU and the memory use of the fullest one to the node's report, and the state of
-    /// each GPU that it lists.
+    /// each GPU in `report.gpus`.
     fn fill(&self, report: &mut NodeReport) {
         let all = || self.reported.iter().filter_map(|(number, _)| self.nvml.device_by_index(*number).ok());
-        let busy = all().filter_map(|gpu| Some(f64::from(gpu.utilization_rates().ok()?.gpu) / 100.0));
-        let full = all().filter_map(|gpu| {
+        let utilizations = all().filter_map(|gpu| Some(f64::from(gpu.utilization_rates().ok()?.gpu) / 100.0));
+        let memory_shares = all().filter_map(|gpu| {
             let memory = gpu.memory_info().ok().filter(|memory| memory.total > 0)?;
             Some(memory.used as f64 / memory.total as f64)
         });
         report.gpus.iter_mut().for_each(|gpu| self.fill_memory(gpu));
         let machine = report.machine.get_or_insert_default();
-        machine.gpu_utilization = busy.max_by(f64::total_cmp);
-        machine.gpu_memory = full.max_by(f64::total_cmp);
+        machine.gpu_utilization = utilizations.max_by(f64::total_cmp);
+        machine.gpu_memory = memory_shares.max_by(f64::total_cmp);
     }
 
     /// Adds the memory of a GPU, or the error that it returns.

@@ -25,7 +25,7 @@ pub struct Metrics {
     pub(crate) connections_closed: IntCounterVec,
     /// Bytes of responses that clients have not read yet.
     pub(crate) unsent_response_bytes: IntGauge,
-    /// Responses refused because the unsent ones left no capacity.
+    /// Responses refused because unread responses had reached their memory limit.
     pub(crate) unsent_responses_refused: IntCounter,
     pub(crate) ready: IntGauge,
     raft: RaftMetrics,
@@ -54,7 +54,7 @@ impl Metrics {
     pub fn new() -> Result<Self, prometheus::Error> {
         let registry = Registry::new();
         registry.register(Box::new(ProcessCollector::for_self()))?;
-        build_info(&registry)?;
+        register_build_info(&registry)?;
         registry.register(Box::new(LINES_DROPPED.clone()))?;
         registry.register(Box::new(DROPPED.clone()))?;
         Ok(Self {
@@ -118,7 +118,7 @@ impl Metrics {
         self.raft.left_out_nodes.set(as_gauge(nodes as u64));
     }
 
-    /// Writes all metrics in Prometheus' text format.
+    /// Writes the series whose labels pass `is_visible`, in Prometheus' text format.
     pub(crate) fn render(
         &self,
         is_visible: impl Fn(&[LabelPair]) -> bool,
@@ -169,7 +169,7 @@ impl RaftMetrics {
     }
 }
 
-fn build_info(registry: &Registry) -> Result<(), prometheus::Error> {
+fn register_build_info(registry: &Registry) -> Result<(), prometheus::Error> {
     let opts = Opts::new("starling_build_info", "Always 1; the version is in the label.")
         .const_label("version", env!("CARGO_PKG_VERSION"));
     let info = IntGauge::with_opts(opts)?;

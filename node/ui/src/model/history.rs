@@ -17,16 +17,19 @@ use super::super::admin_client::{AdminApi, with_caller};
 use super::super::cache::BoundedCache;
 
 /// Approximate number of events of a model that are read at a time.
-const EVENTS: usize = 500;
+const EVENTS_PER_READ: usize = 500;
 /// Time to look for the weights before the present ones, and for the pushes.
-const SEARCH_MAX: Duration = Duration::from_secs(2);
-/// Traffic splits outside of rollouts after which the search ends, the present one included.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The search ends once it has found this many traffic splits, counting the current one but not steps of rollouts.
 const SPLITS_WANTED: usize = 3;
 /// Changes after which the search ends in any case. A bandit makes many.
 const CHANGES_MAX: usize = 2_000;
 /// Kind of the event for weights that are not in force yet.
 const PREPARED: &str = "RoutePrepared";
 const PUSHED: &str = "VersionRegistered";
+const ANY_KIND: &str = "";
+/// The `before_index` with which a search starts at the newest event.
+const FROM_NEWEST: u64 = 0;
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ModelHistory {
@@ -82,7 +85,7 @@ impl ModelHistory {
         let mut newest = 0;
         loop {
             let count = wanted(self);
-            let remaining = SEARCH_MAX.saturating_sub(started.elapsed());
+            let remaining = SEARCH_TIMEOUT.saturating_sub(started.elapsed());
             if count == 0 || remaining.is_zero() {
                 return Ok(newest);
             }
@@ -153,7 +156,7 @@ pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHis
     let epoch = model.route.as_ref().map_or(0, |route| route.epoch);
     let revision =
         [model.created_at_index, epoch, model.versions.last().map_or(0, |version| version.ordinal)];
-    // A push stays known after a change.
+    // Past pushes never change, so they are reused even from an outdated cache entry.
     let pushes = match api.leader.model_histories.get(&model.name) {
         Some((cached_revision, past)) if cached_revision == revision => return Ok(past),
         Some((_, older)) => older.pushes.clone(),
@@ -163,17 +166,17 @@ pub(super) async fn gather(api: &AdminApi, model: &Model) -> Result<Arc<ModelHis
     let started = Instant::now();
     let until_weights = |past: &ModelHistory| {
         let splits = past.changes.iter().filter(|change| !change.is_rollout_step).count();
-        if splits < SPLITS_WANTED && past.changes.len() < CHANGES_MAX { EVENTS } else { 0 }
+        if splits < SPLITS_WANTED && past.changes.len() < CHANGES_MAX { EVENTS_PER_READ } else { 0 }
     };
     // The epoch of a route is the log index of its last change.
-    let newest = past.search(api, model, "", epoch + 1, started, until_weights).await?;
+    let newest = past.search(api, model, ANY_KIND, epoch + 1, started, until_weights).await?;
     let until_pushes = |past: &ModelHistory| {
         let is_missing = |version: &&Version| !past.pushes.contains_key(&version.ordinal);
         model.versions.iter().filter(is_missing).count()
     };
-    past.search(api, model, PUSHED, 0, started, until_pushes).await?;
+    past.search(api, model, PUSHED, FROM_NEWEST, started, until_pushes).await?;
     let past = Arc::new(past);
-    // The history of this node may be a moment behind its state.
+    // This node's events may lag behind its state, so cache the result only if it includes the last route change.
     if newest >= epoch {
         api.leader.model_histories.insert(model.name.clone(), (revision, Arc::clone(&past)));
     }
@@ -189,9 +192,9 @@ pub(super) async fn splits_since(
     let mut past = ModelHistory::default();
     let wanted = |past: &ModelHistory| {
         let is_far_enough = past.changes.last().is_some_and(|oldest| oldest.at < since);
-        if is_far_enough || past.changes.len() >= CHANGES_MAX { 0 } else { EVENTS }
+        if is_far_enough || past.changes.len() >= CHANGES_MAX { 0 } else { EVENTS_PER_READ }
     };
-    past.search(api, model, "", 0, Instant::now(), wanted).await?;
+    past.search(api, model, ANY_KIND, FROM_NEWEST, Instant::now(), wanted).await?;
     let words =
         |change: &RouteChange| labelled(&change.weights, model).map(|weights| route_text::weights(&weights));
     Ok(past.changes.iter().map(|change| (change.at, words(change).unwrap_or_default())).collect())

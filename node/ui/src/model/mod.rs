@@ -51,7 +51,7 @@ pub(super) use route::set as set_route;
 pub(super) use try_it::{page as trial_page, submit as try_out};
 pub(super) use version::page as version_page;
 
-/// Reasons for failures that are listed.
+/// Maximum number of failure reasons that are listed.
 const ERRORS_MAX: u32 = 10;
 
 /// The data of the page. Each part has its own error, so the others can still be shown.
@@ -70,6 +70,7 @@ struct Model {
     shadow_results: Vec<ShadowTraffic>,
     /// Request counts by version and route revision.
     traffic: Vec<VersionTraffic>,
+    /// Sample inputs and code snippets for the section "Try it".
     trial: sample::Trial,
     /// Whether the model has an inference log.
     is_recorded: bool,
@@ -140,16 +141,16 @@ async fn is_recorded(api: &AdminApi, name: &str) -> bool {
 
 fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
     let model = &page.model;
-    let no_past = ModelHistory::default();
+    let empty_history = ModelHistory::default();
     let no_series = SeriesResponse::default();
-    let model_history = page.model_history.as_deref().unwrap_or(&no_past);
+    let model_history = page.model_history.as_deref().unwrap_or(&empty_history);
     let series = page.series.as_ref().unwrap_or(&no_series);
     let versions = versions::version_rows(model, model_history, series, &page.limits);
     let name = &model.name;
     let now = page.leaders_time.unwrap_or(view.now);
     let failing = versions::failing(&versions, series, &page.traffic, &page.limits);
     let epoch = model.route.as_ref().map(|route| route.epoch);
-    let present: Vec<VersionTraffic> =
+    let current_traffic: Vec<VersionTraffic> =
         page.traffic.iter().filter(|counted| Some(counted.epoch) == epoch).cloned().collect();
     html! {
         @if let Some(confirmation) = route::confirmation(model, view) { (confirmation) }
@@ -176,7 +177,7 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
         section {
             header { h2 { (span.title) } (span.choice(view)) }
             (or_error(&page.series, |series| html! {
-                (plots::show(series, &page.limits, model_history, model, &present, view))
+                (plots::show(series, &page.limits, model_history, model, &current_traffic, view))
                 (silent(series.missing.iter().copied()))
                 p.more { a href=(plots::numbers(name, span, view)) { "Download as CSV" } }
             }))
@@ -194,6 +195,7 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
                 (versions::show(&versions, view))
                 p.more.soft { "The error rate covers the plotted time. Latencies are those of the last plotted requests." }
             }
+            // Shows only the error, if the history could not be read.
             (or_error(&page.model_history, |_| html! {}))
         }
         section #route {

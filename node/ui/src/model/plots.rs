@@ -32,7 +32,7 @@ pub(super) fn question(model: &str, span: &TimeRange) -> SeriesRequest {
     SeriesRequest { about, span_s: span.seconds, points: POINTS, ..SeriesRequest::default() }
 }
 
-/// Address of the numbers of the plots.
+/// The URL of the CSV file with the plotted values.
 pub(super) fn numbers(model: &str, span: &TimeRange, view: &PageContext) -> String {
     format!("{}?span={}", view.link(&["models", model, "numbers.csv"]), span.name)
 }
@@ -74,7 +74,7 @@ impl AlertLimit {
     }
 }
 
-/// The values of a line. A version is named by its label, all together by an empty text.
+/// The values of a line. `version` is a version's label, or empty for the total of all versions.
 pub(super) fn values<'a>(series: &'a SeriesResponse, signal: &str, version: &str) -> &'a [f64] {
     let line = series.lines.iter().find(|line| line.signal == signal && line.version == version);
     line.map_or(&[], |line| line.values.as_slice())
@@ -94,8 +94,8 @@ fn weight_of(model: &Model, version: &str) -> u32 {
     weights.filter(|weighted| weighted.version == version).map(|weighted| weighted.weight_ppm).sum()
 }
 
-/// The versions that get traffic now and those with the most requests, in order of age. If there are none, all
-/// together.
+/// The versions that get traffic now and those with the most requests, in order of age. If there are none, returns
+/// one line for the total of all versions.
 fn visible_versions<'a>(series: &SeriesResponse, model: &'a Model) -> Vec<PlottedVersion<'a>> {
     let rank = |label: &str| {
         let requests = values(series, RATE, label).iter().filter(|value| value.is_finite()).sum::<f64>();
@@ -130,23 +130,23 @@ fn changed_within_last_step(past: &ModelHistory, series: &SeriesResponse) -> Opt
 
 /// The changes of the weights within the plots and after them, with their labels.
 fn changes(past: &ModelHistory, model: &Model, series: &SeriesResponse) -> Vec<(Timestamp, String)> {
-    let is_seen = |at: Timestamp| u64::try_from(at.as_second()).is_ok_and(|at| at >= series.start_unix_s);
-    let mut seen: Vec<_> = past.changes.iter().filter(|change| is_seen(change.at)).collect();
+    let is_in_range = |at: Timestamp| u64::try_from(at.as_second()).is_ok_and(|at| at >= series.start_unix_s);
+    let mut marked: Vec<_> = past.changes.iter().filter(|change| is_in_range(change.at)).collect();
     // The labels of changes within one step would cover each other. The newest change is the one that holds.
-    seen.dedup_by(|older, newer| newer.at.as_second().abs_diff(older.at.as_second()) < series.step_s);
-    let seen = seen.into_iter().take(CHANGES_MAX);
+    marked.dedup_by(|older, newer| newer.at.as_second().abs_diff(older.at.as_second()) < series.step_s);
+    let marked = marked.into_iter().take(CHANGES_MAX);
     let split_label = |ordinals: &[(u64, u32)]| labelled(ordinals, model).map(|labelled| weights(&labelled));
-    seen.map(|change| (change.at, split_label(&change.weights).unwrap_or_default())).collect()
+    marked.map(|change| (change.at, split_label(&change.weights).unwrap_or_default())).collect()
 }
 
-/// `present` has the counts under the present route. Right after a change the legends show those, because the
+/// `current_traffic` has the counts under the present route. Right after a change the legends show those, because the
 /// last values of the lines still describe the split before it.
 pub(super) fn show(
     series: &SeriesResponse,
     limits: &[AlertLimit],
     past: &ModelHistory,
     model: &Model,
-    present: &[VersionTraffic],
+    current_traffic: &[VersionTraffic],
     view: &PageContext,
 ) -> Markup {
     let visible = visible_versions(series, model);
@@ -154,7 +154,7 @@ pub(super) fn show(
     let changed = changed_within_last_step(past, series);
     let legend = |metric: &PlottedMetric| -> Vec<String> {
         let text = |line: &PlottedVersion<'_>| match changed {
-            Some(_) => metric.since_change(line.version, model, present),
+            Some(_) => metric.since_change(line.version, model, current_traffic),
             None => metric.text(values(series, metric.signal, line.version).last().copied()),
         };
         visible.iter().map(text).collect()
@@ -178,9 +178,10 @@ impl PlottedMetric {
         value.map_or_else(|| "–".to_owned(), |value| number(value * self.multiplier) + self.unit)
     }
 
-    /// A rate over a few seconds would be inexact, so the share of the traffic is shown instead.
-    fn since_change(&self, version: &str, model: &Model, present: &[VersionTraffic]) -> String {
-        let counted = present.iter().find(|counted| counted.version == version);
+    /// The legend's text for the time since the traffic split changed. A request rate over a few seconds would be
+    /// inexact, so the share of the traffic is shown instead.
+    fn since_change(&self, version: &str, model: &Model, current_traffic: &[VersionTraffic]) -> String {
+        let counted = current_traffic.iter().find(|counted| counted.version == version);
         match self.signal {
             RATE => format!("gets {}", weight(weight_of(model, version))),
             ERRORS => self.text(error_rate(counted)),
@@ -198,12 +199,12 @@ impl PlottedMetric {
         changes: &[(Timestamp, String)],
         view: &PageContext,
     ) -> Markup {
-        let scaled = |value: &f64| value.is_finite().then_some(value * self.multiplier);
+        let in_unit = |value: &f64| value.is_finite().then_some(value * self.multiplier);
         let scaled = |line: &PlottedVersion<'_>| -> Vec<Option<f64>> {
             // A version whose requests are not plotted yet has no values, but the time axis needs all steps.
             let steps = series.lines.first().map_or(0, |first| first.values.len());
             let known = values(series, self.signal, line.version);
-            (0..steps).map(|step| known.get(step).and_then(scaled)).collect()
+            (0..steps).map(|step| known.get(step).and_then(in_unit)).collect()
         };
         let values: Vec<Vec<Option<f64>>> = visible.iter().map(scaled).collect();
         let newest: Vec<String> =

@@ -1,5 +1,5 @@
 //! Parts that the drift page and the quality page share: the heading, and the time range that the URL
-//! selects.
+//! selects. `?last=7d&every=1d` selects seven days, divided into periods of one day. Each period is one plotted point.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ const PRESETS: [(&str, &str); 5] =
     [("1h", "1 hour"), ("1d", "1 day"), ("7d", "7 days"), ("30d", "30 days"), ("90d", "90 days")];
 /// Lengths of a period below a day, in seconds.
 const PERIODS_S: [u64; 7] = [1, 10, 60, 300, 900, 3_600, 21_600];
-/// The default period is the shortest one of which the time range holds at most so many.
+/// The default period is the shortest one that divides the time range into at most this many periods.
 const PERIODS_MAX: u32 = 31;
 const LENGTH_MAX: Duration = Duration::from_hours(10 * 366 * 24);
 /// URL parameters that are preserved when the user chooses another time range.
-const KEPT: [&str; 3] = ["against", "metric", "version"];
+const PRESERVED_PARAMETERS: [&str; 3] = ["against", "metric", "version"];
 
 pub(super) fn lead(model: &str, title: &str, cli_command: Option<&str>, view: &PageContext) -> Markup {
     html! {
@@ -62,7 +62,7 @@ pub(super) fn until(view: &PageContext) -> Result<Option<Timestamp>, String> {
         .ok_or_else(|| format!("'{text}' is not a time such as 2026-12-24T18:00"))
 }
 
-/// The usual length of a period.
+/// The nominal length of a period. A month is a twelfth of 365.25 days.
 fn length_of(every: PeriodLength) -> Duration {
     match every {
         PeriodLength::Length(length) => length,
@@ -135,7 +135,7 @@ pub(super) fn flag_value(length: Duration) -> String {
 /// Links to common lengths, and a form for any other.
 pub(super) fn range_picker(last: Duration, every: PeriodLength, view: &PageContext) -> Markup {
     let last = flag_value(last);
-    // The length of a period was chosen for the old range.
+    // The link of a preset drops `every`, because that period length was chosen for the previous range.
     let address = |preset: &str| {
         let address = view.with("last", preset);
         let parameters = address[1..].split('&').filter(|parameter| !parameter.starts_with("every="));
@@ -145,12 +145,12 @@ pub(super) fn range_picker(last: Duration, every: PeriodLength, view: &PageConte
     html! {
         div.range {
             nav.choice aria-label="Time range" {
-                @for (preset, words) in PRESETS {
-                    a href=(address(preset)) aria-current=[(preset == last).then_some("true")] { (words) }
+                @for (preset, label_text) in PRESETS {
+                    a href=(address(preset)) aria-current=[(preset == last).then_some("true")] { (label_text) }
                 }
             }
             form {
-                @for name in KEPT.into_iter().filter(|name| !view.parameter(name).is_empty()) {
+                @for name in PRESERVED_PARAMETERS.into_iter().filter(|name| !view.parameter(name).is_empty()) {
                     input type="hidden" name=(name) value=(view.parameter(name));
                 }
                 label { "Time range" input name="last" value=(typed) size="6" autocapitalize="off"; }
@@ -176,8 +176,8 @@ pub(super) fn choice<'a>(
     html! {
         nav.choice aria-label=(title) {
             span.soft { (title) ":" }
-            @for (value, words) in options {
-                a.long href=(view.with(parameter, value)) aria-current=[(value == chosen).then_some("true")] { (words) }
+            @for (value, label_text) in options {
+                a.long href=(view.with(parameter, value)) aria-current=[(value == chosen).then_some("true")] { (label_text) }
             }
         }
     }

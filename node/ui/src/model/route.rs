@@ -23,7 +23,7 @@ use super::find;
 use super::history::{ModelHistory, labelled};
 use super::rollback::{self, Rollback};
 
-/// Versions that have a field of their own, unless more of them get traffic.
+/// Maximum number of versions with a weight field in the form. Versions with traffic get one even beyond this limit.
 const FIELDS_MAX: usize = 8;
 /// Prefix of the names of fields with the weight of a version.
 const WEIGHT: &str = "weight.";
@@ -83,7 +83,7 @@ pub(super) fn confirmation(model: &Model, view: &PageContext) -> Option<Markup> 
 }
 
 /// Offers to roll back, or explains why no earlier split is fit for it. `failing` has the labels of versions
-/// with too many errors. `None` if there is nothing to roll back to, or if a rollout decides.
+/// with too many errors. `None` if there is nothing to roll back to, or if a rollout controls the route.
 pub(super) fn rollback_offer(
     model: &Model,
     past: &ModelHistory,
@@ -92,7 +92,7 @@ pub(super) fn rollback_offer(
     view: &PageContext,
 ) -> Option<Markup> {
     let route = model.route.as_ref().filter(|route| route.owner.is_empty())?;
-    // The history of this node may be a moment behind its state.
+    // Offer nothing unless the newest change in the history is the current route. The history may lag for a moment.
     labelled(&past.changes.first()?.weights, model).filter(|weights| *weights == route.weights)?;
     let is_healthy = |ordinal| {
         let version = model.versions.iter().find(|version| version.ordinal == ordinal);
@@ -238,7 +238,8 @@ fn form(model: &Model, route: &Route, typed: &Fields, view: &PageContext) -> Mar
     }
 }
 
-/// Reads the fields of a form.
+/// Builds the request from the fields of a form. Weights come as `weight.v4` with a value such as `90%`, or as `other`
+/// with a value such as `v7=10%`.
 fn question(model: &str, fields: &Fields) -> Result<SetRouteRequest, Status> {
     let mut question = SetRouteRequest { model: model.to_owned(), ..SetRouteRequest::default() };
     for (name, value) in fields {
@@ -260,6 +261,7 @@ fn question(model: &str, fields: &Fields) -> Result<SetRouteRequest, Status> {
             "other" => value.split_once('=').unwrap_or((value, "")),
             name => (name.strip_prefix(WEIGHT).unwrap_or_default(), value),
         };
+        // Skip unknown and blank fields. A version in `other` without a share is reported as an error below.
         if version.is_empty() || (share.is_empty() && name != "other") {
             continue;
         }
@@ -315,7 +317,8 @@ pub(crate) async fn set(
         Err(status) => {
             let content = refused(&find(api, &name).await?, &fields, status.message(), view);
             let code = PageError::from(status).into_response().status();
-            Ok((code, layout::page(view, &name, false, &content)).into_response())
+            let is_live = false;
+            Ok((code, layout::page(view, &name, is_live, &content)).into_response())
         }
     }
 }

@@ -29,7 +29,7 @@ use super::super::parts::{self, Tone, command, state};
 use super::super::view::{PageContext, encoded};
 use super::{find, sample};
 
-/// Larger inputs have a field for JSON, without an example.
+/// An input with more elements than this gets a text area for JSON, without an example.
 const ELEMENTS_MAX: i64 = 64;
 /// Elements of an output that are shown.
 const ELEMENTS_DISPLAYED_MAX: usize = 8;
@@ -83,7 +83,7 @@ pub(super) fn loaded(model: &Model) -> impl Iterator<Item = &Version> {
         .take(VERSIONS_MAX)
 }
 
-/// Number of elements, if axes of any length have the length 1.
+/// Number of elements, counting each dynamic axis as length 1.
 pub(super) fn elements(tensor: &Tensor) -> i64 {
     tensor.shape.iter().fold(1, |product: i64, length| product.saturating_mul((*length).max(1)))
 }
@@ -255,10 +255,10 @@ pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferR
         let Some(data) = typed(tensor, sent(fields, tensor)).map_err(invalid)? else { continue };
         let list: Vec<Value> =
             python_json::from_slice(data.as_bytes()).map_err(|error| invalid(error.to_string()))?;
-        // Nested lists specify the shape.
-        let written = (!list.iter().any(Value::is_array)).then(|| shape(tensor, list.len()));
+        // Nested lists imply their shape. Only a flat list needs an explicit one.
+        let explicit_shape = (!list.iter().any(Value::is_array)).then(|| shape(tensor, list.len()));
         let value = Value::Array(list);
-        let read = match written.clone() {
+        let read = match explicit_shape.clone() {
             Some(shape) => nested_json::as_written(value, datatype, shape),
             None => nested_json::from_json(value, datatype, &tensor.shape),
         };
@@ -266,10 +266,10 @@ pub(super) fn request(inputs: &[Tensor], fields: &Fields) -> Result<(ModelInferR
         if contents.data_type.name() != datatype || !contents.missing.is_empty() {
             return Err(invalid(NULL_REFUSED.to_owned()));
         }
-        let written = written.map(|shape| format!(r#""shape":{shape:?},"#)).unwrap_or_default();
+        let shape_field = explicit_shape.map(|shape| format!(r#""shape":{shape:?},"#)).unwrap_or_default();
         let named = json!(name);
         let kind = json!(datatype);
-        parts.push(format!(r#"{{"name":{named},"datatype":{kind},{written}"data":{data}}}"#));
+        parts.push(format!(r#"{{"name":{named},"datatype":{kind},{shape_field}"data":{data}}}"#));
         request.push_raw(name, datatype, shape, contents.raw);
     }
     Ok((request, format!(r#"{{"inputs":[{}]}}"#, parts.join(","))))
@@ -406,20 +406,21 @@ pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>) ->
     let model = find(&page_request.api, &name).await?;
     let trial = sample::gather(&page_request.api, &model, &page_request.view).await;
     let content = show(&model, &trial.inputs, &trial.fields, &Markup::default(), &page_request.view);
-    Ok(layout::page(&page_request.view, &name, false, &content))
+    let is_live = false;
+    Ok(layout::page(&page_request.view, &name, is_live, &content))
 }
 
 pub(crate) async fn submit(
     State(node): State<Arc<Node>>,
-    visit: PageRequest,
+    page_request: PageRequest,
     Path(name): Path<String>,
     extensions: Extensions,
     headers: HeaderMap,
     body: Bytes,
 ) -> Page {
     let (fields, files) = read_form(&headers, body).await?;
-    let model = find(&visit.api, &name).await?;
-    let trial = sample::gather(&visit.api, &model, &visit.view).await;
+    let model = find(&page_request.api, &name).await?;
+    let trial = sample::gather(&page_request.api, &model, &page_request.view).await;
     let inputs = &trial.inputs;
     let answers = match request(inputs, &fields) {
         Ok((mut request, body)) => {
@@ -442,16 +443,18 @@ pub(crate) async fn submit(
                 });
             }
             html! {
-                (show_predictions(&answers, &visit.view))
+                (show_predictions(&answers, &page_request.view))
                 div.after { (command(&formatted)) }
             }
         }
         Err(invalid) => html! { p.wrong.long { (invalid) } },
     };
-    Ok(layout::page(&visit.view, &name, false, &show(&model, inputs, &fields, &answers, &visit.view)))
+    let content = show(&model, inputs, &fields, &answers, &page_request.view);
+    let is_live = false;
+    Ok(layout::page(&page_request.view, &name, is_live, &content))
 }
 
-/// The versions that the form selects. An empty one is left to the route.
+/// The versions that the form selects. An empty label lets the traffic split choose the version.
 fn requested(model: &Model, fields: &Fields) -> Vec<String> {
     let chosen = fields.iter().find(|(name, _)| name == "version").map_or("", |(_, value)| value.as_str());
     let each: Vec<String> = loaded(model).map(|version| version.label.clone()).collect();

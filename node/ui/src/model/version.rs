@@ -16,8 +16,8 @@ use super::history::{self, PushEvent};
 use super::try_it::describe_type;
 use super::{ERRORS_MAX, find, is_recorded, latest, reasons};
 
-pub(crate) async fn page(visit: PageRequest, Path((name, label)): Path<(String, String)>) -> Page {
-    let PageRequest { api, view } = &visit;
+pub(crate) async fn page(page_request: PageRequest, Path((name, label)): Path<(String, String)>) -> Page {
+    let PageRequest { api, view } = &page_request;
     let model = find(api, &name).await?;
     let version = model.versions.iter().find(|version| version.label == label);
     let version =
@@ -67,7 +67,7 @@ pub(crate) async fn page(visit: PageRequest, Path((name, label)): Path<(String, 
         }
         (logs::model_section(&log, &name, view))
     };
-    visit.page(&format!("{name} {label}"), &content)
+    page_request.page(&format!("{name} {label}"), &content)
 }
 
 fn facts(

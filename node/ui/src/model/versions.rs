@@ -13,7 +13,7 @@ use super::plots::{AlertLimit, ERRORS, P50, P99, RATE, error_rate, values};
 
 /// Error rate above which a version counts as failing, unless an alert sets another limit.
 const FAILS_ABOVE: f64 = 0.01;
-/// Fewer failed requests do not keep a version from being offered for a rollback.
+/// A version is ruled out as a rollback target for its error rate only if at least this many requests have failed.
 const ERRORS_MIN: u64 = 5;
 /// Maximum number of nodes that are listed as missing a version.
 const MISSING_DISPLAYED_MAX: usize = 3;
@@ -180,8 +180,8 @@ fn error_limit(limits: &[AlertLimit]) -> f64 {
     limits.reduce(f64::min).unwrap_or(FAILS_ABOVE)
 }
 
-/// Labels of the versions with too many errors, in the plots or in the counts of the route. Those counts include
-/// the last minute, and do not depend on the plotted time.
+/// Labels of the versions with too many errors, by either the plotted `series` or the route's counters in `traffic`.
+/// The counters also cover the most recent minute, and do not depend on the plotted time range.
 pub(super) fn failing<'a>(
     versions: &'a [VersionRow],
     series: &SeriesResponse,
@@ -190,10 +190,10 @@ pub(super) fn failing<'a>(
 ) -> Vec<&'a str> {
     let fails = |version: &&VersionRow| {
         let per_second = values(series, RATE, &version.label).iter().filter(|rate| rate.is_finite());
-        let plotted = per_second.sum::<f64>() * series.step_s as f64 * version.failed.unwrap_or_default();
+        let plotted_errors = per_second.sum::<f64>() * series.step_s as f64 * version.failed.unwrap_or_default();
         let counted = traffic.iter().filter(|counted| counted.version == version.label);
         let errors: u64 = counted.clone().map(|counted| counted.errors).sum();
-        (version.fails && plotted >= ERRORS_MIN as f64)
+        (version.fails && plotted_errors >= ERRORS_MIN as f64)
             || (errors >= ERRORS_MIN && error_rate(counted).is_some_and(|rate| rate > error_limit(limits)))
     };
     versions.iter().filter(fails).map(|version| version.label.as_str()).collect()

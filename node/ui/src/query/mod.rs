@@ -29,12 +29,12 @@ use super::{layout, parts};
 use answer::QueryResult;
 use tables::QueryTables;
 
-/// Maximum number of rows that are shown. The others are in the files.
+/// Maximum number of rows that are shown. A download contains all rows.
 const ROWS_MAX: usize = 1_000;
 /// Maximum number of characters of a cell that are shown.
 const CHARACTERS_MAX: usize = 500;
 
-/// Names, formats and media types of files.
+/// Names, formats and media types of the downloads.
 const FILES: [(&str, AnswerFormat, &str); 3] = [
     ("csv", AnswerFormat::Csv, "text/csv; charset=utf-8"),
     ("json", AnswerFormat::Json, "application/json"),
@@ -53,8 +53,8 @@ enum QueryState {
     Answered(Result<QueryResult, Status>, Duration),
 }
 
-/// Whether the user initiated the request. Other sites can link to this page too, also by way of the sign-in
-/// page.
+/// Whether the user initiated the request. False for a link from another site, and for a redirect from the sign-in
+/// page, since such a link may have led there.
 pub(super) fn is_own(headers: &HeaderMap) -> bool {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let from = text("referer").and_then(|from| from.parse::<Uri>().ok());
@@ -63,7 +63,7 @@ pub(super) fn is_own(headers: &HeaderMap) -> bool {
     }
     match text("sec-fetch-site") {
         Some(site) => ["same-origin", "none"].contains(&site),
-        // Browsers send `Sec-Fetch-Site` only over TLS and to this machine.
+        // Browsers send `Sec-Fetch-Site` only over TLS or to localhost. Without it, check the referrer's host.
         None => from.is_some_and(|from| from.authority().map(|host| host.as_str()) == text("host")),
     }
 }
@@ -200,8 +200,8 @@ pub(super) async fn page(page_request: PageRequest, headers: HeaderMap) -> Page 
     };
     let (query, tables) = tokio::join!(query_state, tables::gather(api));
     let content = show(&QueryPage { query, tables }, view);
-    // The query does not refresh automatically.
-    Ok(layout::page(view, "SQL", false, &content))
+    let is_live = false;
+    Ok(layout::page(view, "SQL", is_live, &content))
 }
 
 /// The complete result as a file. It is passed on in chunks, since it may be larger than the memory.

@@ -70,7 +70,7 @@ const EVENTS: [(&str, &str); 6] = [
     ("event", "JSON"),
 ];
 
-/// Models whose tables are shown.
+/// Maximum number of models whose tables are shown.
 const MODELS_MAX: usize = 20;
 
 /// Example queries with their titles.
@@ -128,7 +128,7 @@ pub(super) struct QueryTable {
 #[derive(Debug, Default)]
 pub(super) struct QueryTables {
     visible: Vec<QueryTable>,
-    /// Recorded models whose tables are not shown.
+    /// Number of models with an inference log whose tables are not shown.
     others: usize,
 }
 
@@ -147,7 +147,7 @@ pub(super) async fn gather(api: &AdminApi) -> Result<QueryTables, Status> {
     if !visible.is_empty() {
         let predictions = [&[("model", "text")][..], &COMMON].concat();
         visible.push(QueryTable { about: "of all models", ..table("predictions", &predictions) });
-        // A model that is called `labels` keeps its table.
+        // If a model is called `labels`, that name means its table, and the shared table is `_labels`.
         let has_namesake = recorded.iter().any(|model| model.name == "labels");
         visible.push(table(if has_namesake { "_labels" } else { "labels" }, &LABELS));
         visible.extend([table("feedback", &FEEDBACK), table("shadows", &SHADOWS), table("events", &EVENTS)]);

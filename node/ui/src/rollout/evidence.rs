@@ -67,6 +67,7 @@ fn gates_with_history<'a>(
     with_points.chain(others.map(|report| (Cow::Borrowed(report), &[][..]))).collect()
 }
 
+/// Builds a report from the last point of a gate that has no current report.
 fn last_seen(series: &GateSeries) -> RolloutGateReport {
     let last = series.points.last().copied().unwrap_or_default();
     RolloutGateReport {
@@ -180,7 +181,7 @@ impl GateUnit {
     }
 }
 
-/// How the points of a gate or an arm are plotted.
+/// How the points of a gate, or of one arm of an experiment, are plotted.
 pub(super) struct Drawing<'a> {
     pub(super) title: &'a str,
     pub(super) unit: GateUnit,

@@ -69,14 +69,16 @@ async fn fetch_status(api: &AdminApi, name: &str) -> Result<Rollout, Status> {
     let problem = if api.is_cut_off {
         NO_QUORUM.to_owned()
     } else {
-        match in_time(call(false)).await {
+        let stale = false;
+        match in_time(call(stale)).await {
             Err(status) if [Code::Unavailable, Code::DeadlineExceeded].contains(&status.code()) => {
                 status.message().to_owned()
             }
             answer => return answer,
         }
     };
-    Ok(Rollout { problem, ..call(true).await? })
+    let stale = true;
+    Ok(Rollout { problem, ..call(stale).await? })
 }
 
 async fn in_time<T>(answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
@@ -98,7 +100,7 @@ fn stable(rollout: &Rollout) -> &str {
     rollout.spec.as_ref().map_or("", |spec| spec.from.as_str())
 }
 
-/// Describes the strategy, in two texts around the name of the model.
+/// Describes the strategy. Returns the text before the model's name and the text after it.
 fn plan(spec: &RolloutSpec) -> (&'static str, String) {
     let from = &spec.from;
     let arms = |arms: &[RolloutArm]| {

@@ -55,19 +55,19 @@ impl Offer {
 
 pub(super) fn actions(rollout: &Rollout, findings: &[Finding], view: &PageContext) -> Markup {
     let model = rollout.spec.as_ref().map_or("", |spec| spec.model.as_str());
-    let warned = |offer: Offer| {
-        let gaining = match offer.verb {
+    let with_warning = |offer: Offer| {
+        let gaining_traffic = match offer.verb {
             "undo" => Vec::from_iter(rollout.before.iter().map(|it| it.version.as_str())),
             "abort" => vec![stable(rollout)],
             "promote" => vec![candidate(rollout)],
             _ => Vec::new(),
         };
-        match subject::warning(findings, model, &gaining) {
+        match subject::warning(findings, model, &gaining_traffic) {
             Some(warning) => Offer { follows: format!("{warning} {}", offer.follows), ..offer },
             None => offer,
         }
     };
-    html! { div.actions { @for offer in offers(rollout).into_iter().map(warned) { (offer.show(rollout, view)) } } }
+    html! { div.actions { @for offer in offers(rollout).into_iter().map(with_warning) { (offer.show(rollout, view)) } } }
 }
 
 fn offers(rollout: &Rollout) -> Vec<Offer> {
@@ -121,7 +121,7 @@ fn offers(rollout: &Rollout) -> Vec<Offer> {
     [Some(first), promotion(rollout), Some(abort)].into_iter().flatten().collect()
 }
 
-/// Renders nothing for experiments, where each arm can win, and for a stage that was approved.
+/// Offers to end the current stage. `None` for experiments, which use [`winner`], and for a stage already approved.
 fn promotion(rollout: &Rollout) -> Option<Offer> {
     let candidate = candidate(rollout);
     let stable = stable(rollout);
@@ -200,8 +200,8 @@ impl RolloutActionForm {
 
 async fn done(page_request: &PageRequest, name: &str, answer: WriteResponse) -> Result<Response, PageError> {
     if !answer.changed {
-        let before = format!("Rollout {name} was already in that state. Someone else changed it first.");
-        return Err(Status::aborted(before).into());
+        let message = format!("Rollout {name} was already in that state. Someone else changed it first.");
+        return Err(Status::aborted(message).into());
     }
     page_request.api.catch_up().await;
     Ok(page_request.traffic_moved(&page_request.view.link(&["rollouts", name]), &answer.notice))
@@ -251,7 +251,8 @@ pub(crate) async fn promote(
     Path(name): Path<String>,
     confirmed: Form<RolloutActionForm>,
 ) -> Result<Response, PageError> {
-    promote_winner(page_request, Path((name, String::new())), confirmed).await
+    let no_winner = String::new();
+    promote_winner(page_request, Path((name, no_winner)), confirmed).await
 }
 
 pub(crate) async fn promote_winner(

@@ -45,7 +45,7 @@ where
         }
     }
 
-    /// For the 24 hours before `end_us`.
+    /// Compares the 24 hours before `end_us` (age 0) with the earlier days whose ages are in `BASELINES`.
     pub async fn prediction_drift(&self, end_us: i64) -> Result<PredictionDrift, Error> {
         let ages = Vec::from_iter([0].into_iter().chain(BASELINES.concat()));
         let lookback = DAY * (1 + ages.iter().copied().max().unwrap_or_default());
@@ -68,11 +68,13 @@ where
 
         let age = format!("({end_us} - 1 - CAST(time AS BIGINT)) / {}", DAY.as_micros());
         let listed = Vec::from_iter(ages.iter().map(u32::to_string)).join(", ");
+        // Builds a filtered subquery with the columns `age` and `x`, where `x` is the SQL expression `value`.
         let values = |value: String| {
             format!(
                 "(SELECT \"(age)\" AS age, {value} AS x FROM (SELECT {age} AS \"(age)\", outputs.* FROM {table})) WHERE age IN ({listed}) AND x IS NOT NULL"
             )
         };
+        // Prefer an output with classes, and fall back to a score.
         for name in class_outputs(&output_names, &outputs) {
             let table = values(quoted(name));
             let limit = ages.len() * CLASSES_MAX + 1;
@@ -103,7 +105,8 @@ fn class_outputs<'a>(output_names: &'a [String], outputs: &FeatureSet) -> Vec<&'
     names
 }
 
-/// An output with a single number, or the second of two. Returns its name and the index in SQL.
+/// Finds the score: an output with a single number, or the second of two, as in a binary classifier's probabilities.
+/// Returns the output's name and an SQL subscript such as `[2]`, which is empty for a scalar.
 fn score_output<'a>(output_names: &'a [String], outputs: &FeatureSet) -> Option<(&'a String, &'static str)> {
     let has = |name: &str, element: &str| {
         outputs

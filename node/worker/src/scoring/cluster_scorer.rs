@@ -27,17 +27,17 @@ use super::node_calls::{MessageResult, when_admitted};
 use super::table_request;
 use crate::ScoringError;
 
-/// A node runs 64 requests of each call at the same time. More calls would fill the queue of a model, where
-/// the requests of others wait too.
+/// Each connection carries one streaming call, of which a node runs 64 requests at a time. More connections would
+/// fill the model's queue, which other clients share.
 const CONNECTIONS_MAX: usize = 4;
 /// Maximum number of versions whose signatures are remembered.
 const SIGNATURES_MAX: usize = 64;
 const ROUTING_KEY_BYTES_MAX: usize = 1_024;
-/// Time after which the schema is fetched again, to notice new fields that cause no refusal.
+/// Time after which the schema is fetched again, to notice a new field even if no message is refused for lacking it.
 const SCHEMA_TTL: Duration = Duration::from_secs(2);
 
 pub struct ClusterScorer {
-    /// A node gives each of its connections to another core in turn.
+    /// There are several, because a node serves each connection on one core, and assigns the cores in turn.
     connections: Vec<Channel>,
     model: String,
     version: String,
@@ -91,7 +91,7 @@ impl ClusterScorer {
         &self.connections
     }
 
-    /// Returns whether the schema has changed how messages are read.
+    /// Updates the cached schema. Returns whether the update changes how messages are read.
     async fn fetch_schema(&mut self) -> Result<bool, ScoringError> {
         self.schema_fetched = Instant::now();
         let request = RequestSchemaRequest { model: self.model.clone(), version: self.version.clone() };
@@ -115,7 +115,7 @@ impl ClusterScorer {
         Ok(has_changed)
     }
 
-    /// Begins a new group. Requests of the group before it are not counted any more.
+    /// Begins a new group. If `count_group` was not called for the previous one, its requests are never counted.
     pub(super) async fn begin_group(&mut self) {
         if self.schema_fetched.elapsed() >= SCHEMA_TTL {
             // If this fetch fails, the calls that follow fail too.
@@ -211,8 +211,8 @@ impl ClusterScorer {
     }
 }
 
-/// The inputs that the model's metadata lists, with a matrix in place of its columns. A message that has all
-/// overridable inputs needs no lookup key, so such a key is left out.
+/// The inputs that the model's metadata lists, with a matrix in place of its columns. Optional keys for
+/// feature lookups are left out, because a message that supplies all inputs itself needs no lookup.
 fn tensor_inputs(mut listed: Vec<TensorMetadata>, schema: &RequestSchema) -> Vec<TensorMetadata> {
     let is =
         |input: &TensorMetadata, test: fn(&RequestField) -> bool| schema.field(&input.name).is_some_and(test);

@@ -30,7 +30,7 @@ use super::{remote_calls, table_request};
 use crate::ScoringError;
 
 pub struct ModelFile {
-    /// The name in messages.
+    /// The name that error messages use.
     pub name: String,
     pub path: PathBuf,
     /// The temporary folder that holds the file, if it was downloaded.
@@ -66,7 +66,7 @@ pub struct LocalScorer {
     outputs: Vec<ColumnSpec>,
     /// The request parameters of all rows of a table.
     parameters: HashMap<String, InferParameter>,
-    /// Classes of the newest probabilities: the JSON text of the model, and its names.
+    /// Caches the class list that the model returned last: its JSON text, and the names parsed from it.
     classes: Mutex<(Arc<str>, Arc<[String]>)>,
     /// Temporary folder for a model from the cluster or from a bundle.
     _unpacked: Option<TempDir>,
@@ -243,12 +243,14 @@ impl LocalScorer {
     ) -> Result<AnswerFactors, RunFailure> {
         let request =
             ModelInferRequest { parameters: self.parameters.clone(), ..table_request::request(inputs) };
-        let factors = self.model.explain_request(explainer, request, 0).map_err(failure)?;
-        Ok(to_wire(self.model.signature(), explainer, "", factors, top))
+        let seed = 0;
+        let factors = self.model.explain_request(explainer, request, seed).map_err(failure)?;
+        let no_background_digest = "";
+        Ok(to_wire(self.model.signature(), explainer, no_background_digest, factors, top))
     }
 
-    /// False for integers or booleans that were read as FP64 because of missing values, and for missing
-    /// strings that were marked for another model which gets the same rows.
+    /// Whether the tensor needs no conversion. It needs one if integers or booleans were read as FP64 because of
+    /// missing values, or if it has `MISSING_TEXT` markers and this model does not accept missing values (gaps).
     fn takes_as_it_is(&self, tensor: &Tensor) -> bool {
         let has_its_type = |input: &ColumnSpec| input.name == tensor.name && input.element == tensor.element;
         let is_marked = || tensor.raw.windows(MISSING_TEXT.len()).any(|bytes| bytes == MISSING_TEXT);
@@ -303,7 +305,8 @@ fn open(
         } else {
             (file, downloaded)
         };
-    let kind = ModelKind::running(&path, runtime_options.registered.as_deref(), true)
+    let has_tree_engine = true;
+    let kind = ModelKind::running(&path, runtime_options.registered.as_deref(), has_tree_engine)
         .map_err(|error| invalid(error.to_string()))?;
     if kind.needs_python() && !may_be_code {
         return Err(ScoringError::Setup(format!(

@@ -1,6 +1,7 @@
 //! Parses a batch of stream messages. Messages with the same fields become rows of one table if their values need
 //! no conversion, which costs much less than a request for each. [`read_message`] reads all others. A feed is the
-//! set of message fields that make one input tensor.
+//! set of message fields that make one input tensor. A layout lists the feeds and the kept fields, which are copied to
+//! the response.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use starling_tensors::table_cells::row_axes;
 
 use super::{plain_values, table_request};
 
-/// Maximum number of layouts. Messages with further field sets or pass-through types get no table.
+/// Maximum number of cached layouts, and of tables per layout. Messages beyond either limit become single requests.
 const LAYOUTS_MAX: usize = 32;
 
 /// The fields of a message that are copied to its response.
@@ -71,7 +72,8 @@ impl<'a> MessageReader<'a> {
         Self { schema, options, known: Vec::new() }
     }
 
-    /// Returns the request of a message, or `None` if the message was added to a table, which requires an `index`.
+    /// Adds the message to a table and returns `None`, or else returns its own request. `index` is the message's
+    /// position in the batch. A message without one is never added to a table.
     pub(super) fn read(
         &mut self,
         message: &[u8],
@@ -122,7 +124,7 @@ impl KnownNames {
         }
     }
 
-    /// `None` if the message needs a conversion.
+    /// Adds the message to the table for its types, which is created if necessary. `None` if no table can take it.
     fn add_row(&mut self, index: usize, values: &[Json<'_>], schema: &RequestSchema) -> Option<()> {
         let layout = self.layout.as_ref().ok()?;
         let own_type = |at: usize| plain_values::own_type(values[layout.feeds[at].sources[0]]);
@@ -156,10 +158,11 @@ fn span(ends: &[usize], at: usize) -> Range<usize> {
 }
 
 impl MessageTable {
-    /// Changes nothing if a value needs a conversion.
+    /// Appends the message as a row. Returns `None` and changes nothing if a value needs a conversion.
     fn add(&mut self, index: usize, values: &[Json<'_>], layout: &MessageLayout) -> Option<()> {
         let is_valid = self.columns.iter_mut().zip(&layout.feeds).all(|(column, feed)| {
             let append = |at: &usize| {
+                // If several fields make one tensor, none of them may be a list.
                 let is_allowed = feed.sources.len() == 1 || !values[*at].text().starts_with('[');
                 let count = plain_values::append(&mut column.raw, column.element, values[*at])?;
                 is_allowed.then_some(count)

@@ -57,7 +57,8 @@ impl OtlpSender {
         Self { target, client, credentials, dropped, end, is_failing: false, failure_logged_at: None }
     }
 
-    /// Returns whether the message, which has this number of items, has arrived.
+    /// Sends the message and returns whether it has arrived. `items` is the number of spans, log lines or metrics in
+    /// it, which are counted as dropped if it has not.
     pub(super) async fn deliver(&mut self, message: &(impl Message + Serialize), items: usize) -> bool {
         let has_arrived = match encoded(message, &self.target) {
             Ok(body) => self.send(&body).await,
@@ -100,7 +101,7 @@ impl OtlpSender {
 
     async fn post(&self, body: Bytes) -> Result<Option<PartialSuccess>, ExportFailure> {
         let ExportTarget { url, protocol, timeout, is_compressed, .. } = &self.target;
-        let (content_type, encoding) = match protocol {
+        let (content_type, encoding_header) = match protocol {
             OtlpProtocol::Protobuf => ("application/x-protobuf", header::CONTENT_ENCODING),
             OtlpProtocol::Json => ("application/json", header::CONTENT_ENCODING),
             OtlpProtocol::Grpc => ("application/grpc", HeaderName::from_static("grpc-encoding")),
@@ -113,7 +114,7 @@ impl OtlpSender {
             request = request.header(header::TE, HeaderValue::from_static("trailers"));
         }
         if *is_compressed {
-            request = request.header(encoding, HeaderValue::from_static("gzip"));
+            request = request.header(encoding_header, HeaderValue::from_static("gzip"));
         }
         match Box::pin(self.client.send(&request)).await {
             Ok(received) => response::check(&received, *protocol),
@@ -167,8 +168,8 @@ fn encoded(message: &(impl Message + Serialize), target: &ExportTarget) -> Resul
     Ok(body.into())
 }
 
-/// Leaves out the fields without a value. The Collector refuses a whole message for one `null` instead of a
-/// number.
+/// Leaves out the fields without a value. The Collector refuses a whole message if it finds a `null` where it
+/// expects a number.
 fn as_json(message: &impl Serialize) -> serde_json::Result<Vec<u8>> {
     fn drop_nulls(value: &mut Value) {
         match value {

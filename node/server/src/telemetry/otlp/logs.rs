@@ -38,7 +38,7 @@ pub struct LogExportLayer {
 }
 
 impl LogExportLayer {
-    /// Returns the other end as well. `dropped` counts the lines for which there is no capacity.
+    /// Returns the layer and the receiver of its queue. `dropped` counts the lines that find the queue full.
     pub(super) fn new(capacity: Option<usize>, dropped: IntCounter) -> (Self, mpsc::Receiver<LogRecord>) {
         let (lines, waiting) = mpsc::channel(capacity.unwrap_or(WAITING_MAX));
         (Self { lines, dropped }, waiting)
@@ -96,7 +96,7 @@ struct Fields {
 }
 
 impl Fields {
-    fn note(&mut self, field: &Field, value: Value) {
+    fn push_attribute(&mut self, field: &Field, value: Value) {
         self.attributes.push(attribute(field.name(), value));
     }
 
@@ -115,19 +115,19 @@ impl Fields {
 
 impl Visit for Fields {
     fn record_f64(&mut self, field: &Field, value: f64) {
-        self.note(field, Value::DoubleValue(value));
+        self.push_attribute(field, Value::DoubleValue(value));
     }
 
     fn record_i64(&mut self, field: &Field, value: i64) {
-        self.note(field, Value::IntValue(value));
+        self.push_attribute(field, Value::IntValue(value));
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.note(field, Value::IntValue(i64::try_from(value).unwrap_or(i64::MAX)));
+        self.push_attribute(field, Value::IntValue(i64::try_from(value).unwrap_or(i64::MAX)));
     }
 
     fn record_bool(&mut self, field: &Field, value: bool) {
-        self.note(field, Value::BoolValue(value));
+        self.push_attribute(field, Value::BoolValue(value));
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
@@ -136,7 +136,7 @@ impl Visit for Fields {
             "message" => self.message = value,
             "log.target" => self.target = Some(value),
             TRACE_ID => self.trace_id = hex::decode(value).unwrap_or_default(),
-            _ => self.note(field, Value::StringValue(value)),
+            _ => self.push_attribute(field, Value::StringValue(value)),
         }
     }
 

@@ -65,7 +65,7 @@ impl Exporter {
     /// Also returns the layer that exports log lines, and warnings about invalid variables.
     pub fn from_environment() -> (Self, Option<LogExportLayer>, Vec<String>) {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-        let (settings, invalid) =
+        let (settings, warnings) =
             OtlpSettings::read(std::env::vars_os().map(|(name, value)| (text(name), text(value))));
         let (tracer, spans) = match &settings.traces {
             Some(_) => {
@@ -79,14 +79,14 @@ impl Exporter {
             }
             None => (None, None),
         };
-        let (lines, waiting) = settings
+        let (log_layer, lines) = settings
             .logs
             .as_ref()
             .map(|_| LogExportLayer::new(settings.log_batching.queue_size, dropped(TelemetrySignal::Logs)))
             .unzip();
         let started = Clock::read().unix_nanos;
         let tasks = ExportTasks::default();
-        (Self { settings, tracer, spans, lines: waiting, started, tasks }, lines, invalid)
+        (Self { settings, tracer, spans, lines, started, tasks }, log_layer, warnings)
     }
 
     /// `None` if no traces are exported.
@@ -180,8 +180,8 @@ async fn export_queue<T, M: Message + Serialize>(
     }
 }
 
-/// Waits for an item and, for a moment, for others. Returns `None` once `end` is cancelled and the queue is
-/// empty.
+/// Waits for the first item, and then up to `batching.delay` for the batch to fill. Returns `None` once `end` is
+/// cancelled and the queue is empty.
 async fn next_batch<T>(
     queue: &mut mpsc::Receiver<T>,
     batching: Batching,
@@ -218,6 +218,7 @@ struct Totals {
     resource: Resource,
     started: u64,
     interval: Duration,
+    /// Whether to send differences from the totals that were last delivered, instead of the totals themselves.
     is_delta: bool,
 }
 
@@ -238,6 +239,7 @@ impl Totals {
             let mut arrived = ExportedTotals::default();
             let mut all_delivered = true;
             for mut part in split_metrics(totals) {
+                // Save the totals before they become differences: they are the baseline of the next export.
                 let newest =
                     if self.is_delta { ExportedTotals::new(&part) } else { ExportedTotals::default() };
                 if self.is_delta {

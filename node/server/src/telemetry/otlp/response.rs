@@ -101,7 +101,7 @@ pub(super) fn check(
     }
 }
 
-/// Adds advice that names the variable to correct.
+/// Converts an error of the HTTP client. Where possible, the reason names the environment variable to correct.
 pub(super) fn explain(error: &ErrorKind, target: &ExportTarget) -> ExportFailure {
     const CLIENT_FILES: &str = "OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE and OTEL_EXPORTER_OTLP_CLIENT_KEY";
     match error {
@@ -171,7 +171,7 @@ fn retry_delay(metadata: &HeaderMap) -> Option<Duration> {
     Some(Duration::from_secs(delay.seconds).saturating_add(Duration::from_nanos(delay.nanos.into())))
 }
 
-/// Both mistakes in an address lead to a 404, and look the same from the outside.
+/// Explains a 404. The usual cause is that the signal's path, such as `/v1/traces`, is missing or appears twice.
 fn wrong_path(target: &ExportTarget) -> String {
     let path = target.url.path();
     let usual = target.signal.path();
@@ -183,7 +183,7 @@ fn wrong_path(target: &ExportTarget) -> String {
     format!("the collector returned 404, so it knows no {path}: {variable} {advice}")
 }
 
-/// The responses for all three signals have the same fields.
+/// The responses for traces, metrics and logs have the same layout, so the type for traces decodes them all.
 fn partial_success_in_protobuf(body: &[u8]) -> Option<PartialSuccess> {
     let reported = ExportTraceServiceResponse::decode(body).ok()?.partial_success?;
     partial_success(u64::try_from(reported.rejected_spans).unwrap_or(0), &reported.error_message)

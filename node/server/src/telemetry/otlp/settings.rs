@@ -14,6 +14,7 @@ use super::variables::OtelVariables;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const METRIC_INTERVAL: Duration = Duration::from_secs(60);
+// These three texts describe the expected value in the warning about an invalid variable.
 const ADDRESS: &str = "an address that begins with http:// or https://";
 const MILLISECONDS: &str = "a number of milliseconds above 0";
 const BOOLEAN: &str = "true or false";
@@ -162,6 +163,7 @@ impl OtlpSettings {
             logs,
             sampler,
             propagators: variables.propagators(),
+            // BSP is OpenTelemetry's batch span processor, and BLRP its batch log record processor.
             span_batching: variables.batching("OTEL_BSP"),
             log_batching: variables.batching("OTEL_BLRP"),
             resource,
@@ -201,6 +203,7 @@ impl OtelVariables {
         })
     }
 
+    /// Whether the signal's list of exporters, such as `OTEL_TRACES_EXPORTER`, selects OTLP, which is the default.
     /// A list that has only unknown names is ignored, as the specification requires.
     fn selects_otlp(&mut self, signal: TelemetrySignal) -> bool {
         let variable = format!("OTEL_{}_EXPORTER", signal.name().to_ascii_uppercase());
@@ -237,7 +240,7 @@ impl OtelVariables {
         let general = "OTEL_EXPORTER_OTLP_ENDPOINT";
         let (named_by, mut url) = match self.parsed(&own, expected, parse) {
             Some(url) => (own, url),
-            // The headers of this signal are meant for its own endpoint, and must not reach the general one.
+            // The signal's own endpoint is invalid. A fallback would leak its headers to the general endpoint.
             None if self.text(&own).is_some() && self.text(&signal.variable("HEADERS")).is_some() => {
                 return None;
             }
@@ -320,6 +323,7 @@ impl OtelVariables {
             let share = match rule.unwrap_or(&name) {
                 "always_on" => Some(1.0),
                 "always_off" => Some(0.0),
+                // The share is read from `OTEL_TRACES_SAMPLER_ARG` below.
                 "traceidratio" => None,
                 _ => return None,
             };

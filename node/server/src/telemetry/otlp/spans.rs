@@ -12,8 +12,8 @@ use tonic::Code;
 use super::attributes::{number, scope, text};
 use super::clock::Clock;
 
-/// Flags of a span: it is sampled, it is known whether its parent is remote, and its parent is in another
-/// process.
+// Bits of a span's `flags`. `PARENT_IS_REMOTE` means that the parent span is in another process, and
+// `PARENT_IS_KNOWN` means that the `PARENT_IS_REMOTE` bit is valid.
 const SAMPLED: u32 = 0x001;
 const PARENT_IS_KNOWN: u32 = 0x100;
 const PARENT_IS_REMOTE: u32 = 0x200;
@@ -119,9 +119,9 @@ fn is_server_fault(code: Code) -> bool {
 
 /// Returns a name like `DEADLINE_EXCEEDED`.
 fn grpc_name(code: i32) -> String {
-    let words = format!("{:?}", Code::from_i32(code));
-    let mut name = String::with_capacity(words.len() + 2);
-    for letter in words.chars() {
+    let camel_case = format!("{:?}", Code::from_i32(code));
+    let mut name = String::with_capacity(camel_case.len() + 2);
+    for letter in camel_case.chars() {
         if letter.is_ascii_uppercase() && !name.is_empty() {
             name.push('_');
         }

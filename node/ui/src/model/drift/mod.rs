@@ -34,6 +34,7 @@ const EARLIER: &str = "earlier";
 /// The comparison that the URL selects.
 struct DriftSelection<'a> {
     model: &'a str,
+    /// The length of the time range, which ends at `until`, or now.
     last: Duration,
     until: Option<Timestamp>,
     every: PeriodLength,
@@ -253,11 +254,13 @@ fn histogram(column: &ColumnDrift, baseline: &str) -> Markup {
     let largest = bins.iter().flat_map(|bin| [bin.baseline, bin.current]).fold(f64::MIN_POSITIVE, f64::max);
     // The top of the plot is left free for the label of its axis.
     let top = (largest * 1.2).min(1.0);
+    // The SVG path of the outline of the bars. `side` selects the baseline's or the current share of a bin.
     let steps = |side: fn(&DriftShare) -> f64| {
         let step =
             |(end, bin): (usize, &DriftShare)| format!("V{:.1}H{end}", 100.0 * (1.0 - side(bin) / top));
         format!("M0,100{}V100", (1..).zip(bins).map(step).collect::<String>())
     };
+    // Estimates the median as the center of the bin in which the cumulative share reaches one half.
     let median = |side: fn(&DriftShare) -> f64| {
         let sums = bins.iter().scan(0.0, |sum, bin| {
             *sum += side(bin);
@@ -269,7 +272,7 @@ fn histogram(column: &ColumnDrift, baseline: &str) -> Markup {
     let digits = 3 + (low.abs().max(high.abs()) / (high - low)).log10().clamp(0.0, 12.0) as i32;
     let [before, now] =
         [median(|bin| bin.baseline), median(|bin| bin.current)].map(|median| short(median, digits));
-    // The bins of integers begin and end halfway between them.
+    // An integer column has bin edges such as 0.5 and 9.5. Move the outer ticks inward, onto integers.
     let inset = if [low, high].iter().all(|edge| edge.fract().abs() == 0.5) { 0.5 } else { 0.0 };
     let ticks = [low + inset, f64::midpoint(*low, *high), high - inset];
     let before_steps = steps(|bin| bin.baseline);
@@ -309,5 +312,6 @@ pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>, he
     } else {
         CallProgress::NotStarted
     };
-    Ok(layout::page(view, &format!("Drift of {name}"), false, &show(&selection, is_recorded, &found, view)))
+    let is_live = false;
+    Ok(layout::page(view, &format!("Drift of {name}"), is_live, &show(&selection, is_recorded, &found, view)))
 }

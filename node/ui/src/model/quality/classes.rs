@@ -13,7 +13,7 @@ use super::{cell, curves, title};
 
 /// Maximum number of classes in the matrix. The most frequent ones are shown.
 const CLASSES_MAX: usize = 12;
-/// Classes of `page.css`, for cells with a growing share of their row.
+/// CSS classes that shade a cell of the confusion matrix by its share of the row, from 0 to 100%.
 const SHADES: [&str; 5] = ["shade0", "shade1", "shade2", "shade3", "shade4"];
 
 pub(super) fn show(versions: &[QualityGroup], view: &PageContext) -> Markup {
@@ -69,6 +69,7 @@ fn by_class(classes: &[ClassQuality]) -> Markup {
 }
 
 fn confusion(cells: &[ConfusionCell]) -> Markup {
+    // The number of rows by actual class. A class that was only predicted is included with 0.
     let mut actual = BTreeMap::<&str, u64>::new();
     let mut rows = BTreeMap::new();
     for cell in cells {
@@ -115,6 +116,7 @@ fn confusion(cells: &[ConfusionCell]) -> Markup {
 
 fn calibration(bins: &[CalibrationBin]) -> Markup {
     let bins: Vec<&CalibrationBin> = bins.iter().filter(|bin| bin.rows > 0).collect();
+    // SVG coordinates in percent, where y grows downward.
     let point = |bin: &CalibrationBin| {
         (100.0 * bin.mean_score.clamp(0.0, 1.0), 100.0 * (1.0 - bin.positive_rate.clamp(0.0, 1.0)))
     };

@@ -73,7 +73,7 @@ impl Range {
 }
 
 /// Returns the revision of the model's `quality` settings; `None` if it has none.
-async fn declared(api: &AdminApi, model: &str) -> Option<u64> {
+async fn settings_revision(api: &AdminApi, model: &str) -> Option<u64> {
     let request = GetResourceRequest { kind: Quality::NAME.to_owned(), name: model.to_owned(), stale: true };
     api.get_resource(request).await.ok().map(|resource| resource.revision)
 }
@@ -132,7 +132,7 @@ fn estimate(group: &QualityGroup, metric: &str) -> Option<Estimate> {
     Some(Estimate { value, low, high })
 }
 
-/// Turns an estimate of a metric into one of which a larger value is worse.
+/// Converts an estimate to a loss, so that a larger value is worse for every metric.
 fn as_loss(ideal: Ideal, Estimate { value, low, high }: Estimate) -> Estimate {
     match ideal {
         Ideal::Smaller => Estimate { value, low, high },
@@ -204,7 +204,7 @@ fn show(
     }
 }
 
-fn set_up(model: &str, view: &PageContext) -> Markup {
+fn setup_instructions(model: &str, view: &PageContext) -> Markup {
     html! {
         (report::lead(model, "Model quality", None, view))
         p { "Quality is not measured for this model yet. " (report::how_to_monitor()) " Then send labels as feedback." }
@@ -339,9 +339,10 @@ pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>, he
     let PageRequest { api, view } = &page_request;
     let model = find(api, &name).await?;
     let title = format!("Quality of {name}");
-    let revision = declared(api, &name).await;
+    let is_live = false;
+    let revision = settings_revision(api, &name).await;
     if revision.is_none() && !is_recorded(api, &name).await {
-        return Ok(layout::page(view, &title, false, &set_up(&name, view)));
+        return Ok(layout::page(view, &title, is_live, &setup_instructions(&name, view)));
     }
     let range = Range::new(view);
     let found = match &range {
@@ -353,5 +354,5 @@ pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>, he
         }
         _ => CallProgress::NotStarted,
     };
-    Ok(layout::page(view, &title, false, &show(&name, &range, &found, view)))
+    Ok(layout::page(view, &title, is_live, &show(&name, &range, &found, view)))
 }

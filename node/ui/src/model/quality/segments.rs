@@ -18,6 +18,7 @@ const SEGMENTS_MAX: usize = 8;
 
 struct Ranked<'a> {
     segment: &'a QualityGroup,
+    /// The value of the metric over all rows of the segment's version.
     overall: f64,
     /// How much worse the segment is than its version; negative if it is better.
     excess_loss: f64,
@@ -27,7 +28,8 @@ struct Ranked<'a> {
     decline: Option<Decline>,
 }
 
-/// The largest decline comes first. Segments that are clearly worse follow, so that small noisy ones do not push them out of the list.
+/// Sorts the segments that have declined over time first, and then those that are clearly worse than their version,
+/// so that small, noisy segments do not push them out of the list.
 fn rank<'a>(measured: &'a QualityResponse, metric: &str, axis: &TimeAxis) -> Vec<Ranked<'a>> {
     let ideal = find_metric(measured, metric).map_or(Ideal::Larger, Metric::ideal);
     let ranked = |segment: &'a QualityGroup| {
@@ -65,6 +67,7 @@ fn histories(worst: &[&Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageCo
             .map(|period| period.map_or((f64::NAN, f64::NAN), |(it, _)| (it.low, it.high)))
             .collect();
         let name = format!("{} = {}", segment.segment, segment.segment_value);
+        // An unlabeled marker at the start of the period in which the decline began.
         let changes = Vec::from_iter(decline.map(|decline| (time(axis.periods[decline.since].0), "")));
         let plot = Plot {
             title: &name,
@@ -77,7 +80,8 @@ fn histories(worst: &[&Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageCo
             limit: None,
             changes: &changes,
         };
-        plot.show_within(&super::range(metric, 1.0), view)
+        let multiplier = 1.0;
+        plot.show_within(&super::range(metric, multiplier), view)
     };
     let drawn: Vec<&&Ranked<'_>> =
         worst.iter().filter(|ranked| ranked.history.iter().flatten().count() > 1).collect();
