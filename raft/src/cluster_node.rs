@@ -54,8 +54,8 @@ pub use self::restore::NOTIFIED_FILE;
 pub use self::watchdog::CriticalGuard;
 pub use crate::log::log_store::Durability;
 
-/// Time limit for the calls of peers when the node stops. Raft has ended and predictions are answered by
-/// then, so only endless streams still run.
+/// How long a stopping node waits for open calls from peers. It is short because Raft has stopped and all predictions
+/// are answered by then, so only streams that never end are left.
 const PEER_CALLS_END_WITHIN: Duration = Duration::from_millis(500);
 
 /// Time within which a follower learns that a change of the voters is committed.
@@ -203,7 +203,7 @@ impl ClusterNode {
     /// `peer_services` are served together with Raft's on the peer port, behind the same checks of cluster id
     /// and addressee.
     ///
-    /// Cancelling is safe: grants, claims and writes made by then are on disk, and the next start continues
+    /// Cancelling is safe: any progress in founding or joining a cluster is on disk, and the next start continues
     /// from there.
     pub async fn start(
         config: ClusterNodeConfig,
@@ -294,7 +294,7 @@ impl ClusterNode {
         let deadline = Instant::now() + limit;
         let hand_over = async {
             self.health.hand_over().await;
-            // The leader's permission to stop may arrive before the entry that takes the vote.
+            // The leader's permission to stop may arrive before the Raft entry that makes this node a non-voter.
             self.consensus.wait_for_settled_membership(SETTLES_WITHIN).await;
             if was_voter
                 && !is_voter()
@@ -319,7 +319,7 @@ impl ClusterNode {
         }
     }
 
-    /// Another cluster that has taken this node for one of its members in the last minute.
+    /// Another cluster that has mistaken this node for one of its members in the last minute.
     pub fn other_cluster(&self) -> Option<ClusterId> {
         self.membership_service.other_cluster()
     }

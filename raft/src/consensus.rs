@@ -154,7 +154,7 @@ impl Consensus {
         self.log_time_at(Instant::now())
     }
 
-    /// The log time at a moment a little earlier. Wait-free.
+    /// Like [`Consensus::log_time_now`], for a moment in the recent past. Never blocks.
     pub fn log_time_at(&self, then: Instant) -> LogTime {
         self.core.applied.log_time_at(then)
     }
@@ -187,8 +187,8 @@ impl Consensus {
         proposals::propose(&self.core, &proposal, timeout).await
     }
 
-    /// Refuses a command that a member cannot read, as [`Consensus::propose`] does. If all can, waits until the
-    /// cluster takes it.
+    /// Refuses a command that a member cannot read, as [`Consensus::propose`] does. If all members can read it, waits
+    /// until the cluster's feature level has risen enough to allow it.
     pub async fn require_feature_level(
         &self,
         command: &Command,
@@ -395,7 +395,7 @@ impl Core {
         }
     }
 
-    /// Returns the same index on the leader, once a quorum has confirmed that it still leads.
+    /// The leader's side of `read_index`. Returns once a quorum has confirmed that this node still leads.
     pub(crate) async fn read_index_here(&self) -> Result<LogIndex, String> {
         match self.raft.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read_log_id, _applied)) => Ok(LogIndex::new(read_log_id.index())),

@@ -1,4 +1,4 @@
-//! Channels to the other nodes. Addresses come from gossip first and from the log second. Each call names the
+//! Channels to the other nodes. Addresses come from gossip first and from the Raft log second. Each call names the
 //! cluster, the caller and the addressee.
 
 pub mod dial;
@@ -35,7 +35,7 @@ pub const TO_KEY: &str = "x-starling-to";
 
 /// Largest message between peers, needed for an append of many entries.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// Older nodes fail the TLS handshake of a direct connection.
+/// Nodes below this level fail the TLS handshake of a direct connection for forwarded requests.
 const DIRECT_TLS_SINCE: FeatureLevel = FeatureLevel::new(19);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +92,7 @@ struct Inner {
     tls: PeerTls,
     live: watch::Receiver<LivePeers>,
     applied: watch::Receiver<AppliedState>,
-    /// Addresses from Raft's own membership. A new node knows no others before it has applied an entry.
+    /// Addresses from Raft's own membership. A new node may know no other addresses before it has applied an entry.
     raft_addresses: Mutex<HashMap<NodeId, String>>,
     channels: Mutex<HashMap<(NodeId, ConnectionKind), Cached>>,
     /// When each node last responded to a Raft call.

@@ -94,8 +94,8 @@ impl Artefacts for ArtifactService {
                 .ensure_local_from(digest, size_bytes, holders.clone(), REPLICATE_DEADLINE)
                 .await
                 .map_err(|error| status(&error))?;
-            // A version of this artifact is about to be registered, so an old file counts as new, unless it
-            // was deleted at this very moment.
+            // A version of this artifact is about to be registered, so reset the file's age to protect it from
+            // cleanup. If the file has just been deleted, the loop fetches it again.
             if self.store.renew(digest).await.map_err(|error| status(&error))? {
                 return Ok(Response::new(ReplicateResponse {}));
             }

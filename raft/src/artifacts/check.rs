@@ -73,7 +73,7 @@ impl ArtifactStore {
         FilesChecked { given_up, ..checked }
     }
 
-    /// Checks the listed files that are on this node. `None` for an intact file, else its fault.
+    /// Checks and repairs the listed files that are on this node. Yields each digest with the file's fault, if any.
     pub(crate) fn check_each(
         self,
         files: Vec<FileToCheck>,

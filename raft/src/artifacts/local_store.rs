@@ -1,6 +1,7 @@
 //! The files on disk: `sha256/ab/cdef…` for complete and verified artifacts, `incoming/` for unfinished
 //! files, `unpacked/` for folders made from artifacts, `damaged/` for artifacts that have changed. A name is
-//! derived only from the 32 bytes of a digest, so no request can name a file outside the store. Blocks.
+//! derived only from the 32 bytes of a digest, so no request can name a file outside the store.
+//! All file operations block the thread.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -104,12 +105,12 @@ impl LocalStore {
         Some(self.path_of(digest)).filter(|path| path.is_file())
     }
 
-    /// The folder of all artifacts, for messages.
+    /// The folder of all artifacts, to be named in error messages.
     pub(super) fn folder(&self) -> &Path {
         &self.verified
     }
 
-    /// Refuses `bytes` more if they would leave too little space for the log.
+    /// Refuses `bytes` more if they would leave too little space for the Raft log.
     pub(super) fn check_space(&self, bytes: u64) -> io::Result<Result<(), DiskFull>> {
         disk_space::check_space(self.verified.parent().unwrap_or(&self.verified), bytes)
     }
@@ -130,7 +131,7 @@ impl LocalStore {
     }
 
     /// Moves a synced and verified partial file to its final path. After a crash it is there completely or
-    /// not at all. It replaces an existing file, which may have been corrupt since.
+    /// not at all. It replaces an existing file, since that one may have become corrupt.
     pub(super) fn put(&self, partial: PartialFile, digest: ArtifactDigest) -> io::Result<PathBuf> {
         let _guard = self.registered.lock();
         self.put_while_locked(partial, digest)
@@ -154,7 +155,7 @@ impl LocalStore {
         touch(&partial.path)?;
         fs::rename(&partial.path, &path)?;
         sync_folder(folder)?;
-        remove_if_there(fs::remove_file(self.quarantine_path(digest)))?;
+        ignore_not_found(fs::remove_file(self.quarantine_path(digest)))?;
         Ok(path)
     }
 
@@ -189,7 +190,7 @@ impl LocalStore {
         Ok(Some(quarantined))
     }
 
-    /// Restarts the artifact's age. Returns false if it is not here.
+    /// Resets the artifact's age to zero, as if it had just been pushed. Returns false if it is not on this node.
     pub(super) fn renew(&self, digest: ArtifactDigest) -> io::Result<bool> {
         let mut registered = self.registered.lock();
         registered.pushed(digest);
@@ -226,9 +227,9 @@ impl LocalStore {
             if !registered.is_orphaned(digest) && self.age(digest)? < grace {
                 continue;
             }
-            remove_if_there(fs::remove_file(self.path_of(digest)))?;
-            remove_if_there(fs::remove_file(self.quarantine_path(digest)))?;
-            remove_if_there(fs::remove_dir_all(self.unpacked_path(digest)))?;
+            ignore_not_found(fs::remove_file(self.path_of(digest)))?;
+            ignore_not_found(fs::remove_file(self.quarantine_path(digest)))?;
+            ignore_not_found(fs::remove_dir_all(self.unpacked_path(digest)))?;
             registered.deleted(digest);
             tracing::info!(%digest, "artifact deleted: no version refers to it");
             deleted.push(digest);
@@ -281,7 +282,7 @@ fn names_in(folder: &Path) -> io::Result<Vec<String>> {
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
 }
 
-fn remove_if_there(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 

@@ -36,7 +36,7 @@ use starling_domain::{ArtifactDigest, Models, NodeId};
 
 /// Maximum number of concurrent transfers. Further transfers wait.
 const TRANSFERS_AT_ONCE: usize = 4;
-/// An artifact is uploaded before its version is registered, and may wait this long for it.
+/// An artifact is uploaded before its version is registered, so it is kept for this long without a version.
 pub const REGISTRATION_GRACE: Duration = Duration::from_secs(60 * 60);
 /// Pause after a transfer that failed before the caller's time was over.
 const RETRY_PAUSE: Duration = Duration::from_millis(300);
@@ -153,13 +153,13 @@ impl ArtifactStore {
         })
     }
 
-    /// Whether the disk may be too full to open the log.
+    /// Whether the disk may be too full to open the Raft log.
     pub(crate) fn is_too_full_to_start(&self) -> io::Result<bool> {
         disk_space::is_too_full_to_start(self.inner.local_store.folder())
     }
 
-    /// Deletes artifacts whose versions are gone, then, if a node still cannot start, the folders that can be
-    /// made again. Blocks.
+    /// Deletes artifacts whose versions are gone. If the disk is still too full to start, also deletes the unpacked
+    /// folders, which can be recreated. Blocks the thread.
     pub(crate) fn free_space_to_start(&self) -> io::Result<()> {
         self.inner.local_store.delete_unneeded(Duration::MAX)?;
         if self.is_too_full_to_start()? {
@@ -377,7 +377,7 @@ impl ArtifactStore {
     }
 
     /// Returns once a majority of voters holds the artifact, which this node must have. Gives up after
-    /// `timeout`, or earlier if fewer voters than a majority needs have answered for `silence_max`.
+    /// `timeout`, or earlier if no majority of the voters has been reachable for `silence_max`.
     pub async fn replicate_to_majority(
         &self,
         digest: ArtifactDigest,
@@ -392,8 +392,8 @@ impl ArtifactStore {
         replicate::replicate(artifact_peers, digest, size_bytes, Instant::now() + timeout, silence_max).await
     }
 
-    /// Restarts the artifact's age, by which [`ArtifactStore::collect_garbage`] decides. Returns false if it
-    /// is not here.
+    /// Resets the artifact's age, so that [`ArtifactStore::collect_garbage`] treats it as just pushed. Returns false
+    /// if it is not on this node.
     pub(crate) async fn renew(&self, digest: ArtifactDigest) -> Result<bool, ArtifactError> {
         let local_store = self.inner.local_store.clone();
         blocking(move || local_store.renew(digest))

@@ -1,4 +1,4 @@
-//! Copies an artifact to a majority of voters before the log may refer to it.
+//! Copies an artifact to a majority of voters before the Raft log may refer to it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks the other voters, all at once, to fetch the artifact from this node, and returns once a majority of
 /// all voters holds it. Transfers that are still under way then continue. A copy may take until `deadline`.
-/// If fewer voters than a majority needs have answered for `silence_max`, the function gives up.
+/// Gives up earlier if no majority of the voters has been reachable for `silence_max`.
 pub(super) async fn replicate(
     artifact_peers: &Arc<dyn ArtifactPeers>,
     digest: ArtifactDigest,
@@ -107,8 +107,8 @@ pub(super) async fn query_until(
     }
 }
 
-/// Returns once fewer than `needed` of these voters have answered for `silence_max`, with the errors of the
-/// last check.
+/// Pings `voters` in rounds until `silence_max` has passed since at least `needed` of them answered in one round.
+/// Returns the errors of the last round.
 async fn wait_for_quorum_loss(
     artifact_peers: &Arc<dyn ArtifactPeers>,
     voters: &[NodeId],

@@ -109,10 +109,10 @@ impl Transfer {
         let partial = local_store.partial();
         let size_bytes = wanted.size_bytes;
         let path = partial.path.clone();
-        let store_for_check = local_store.clone();
+        let reserving_store = local_store.clone();
         let file = blocking(move || {
             let file = File::options().read(true).write(true).create_new(true).open(path)?;
-            let reservation = store_for_check.reserve(&file, size_bytes)?;
+            let reservation = reserving_store.reserve(&file, size_bytes)?;
             file.set_len(size_bytes)?;
             Ok(reservation.map(|()| file))
         })

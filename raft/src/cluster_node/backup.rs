@@ -135,9 +135,9 @@ impl BackupSource {
         let digests = Vec::from_iter(files.keys().copied());
         let check_started_at = Instant::now();
         blocking(move || quarantine_corrupt_files(&artifacts, &digests)).await?;
-        // The time limit is for other nodes. The checks take as long as the files are large.
+        // The timeout only limits the wait for other nodes, so the time spent on checking local files is added back.
         let deadline = deadline + check_started_at.elapsed();
-        // Fetching such a file would wait for a node to come back.
+        // Files that no live node holds are reported as missing. Fetching them would wait for a node to come back.
         let unavailable = self.artifacts.unavailable(files.keys().copied()).await;
         for (digest, (size_bytes, names)) in files {
             if unavailable.contains(&digest) {
@@ -160,7 +160,7 @@ impl BackupSource {
     }
 }
 
-/// Blocks.
+/// Reads every listed file that is on this node, which blocks the thread.
 fn quarantine_corrupt_files(artifacts: &ArtifactStore, digests: &[ArtifactDigest]) -> io::Result<()> {
     for digest in digests.iter().filter(|digest| artifacts.path(**digest).is_some()) {
         match artifacts.check(*digest) {
@@ -207,7 +207,7 @@ fn state_and_history(
             Err(error) => return Err(error),
         }
     }
-    // A restore reads only the index.
+    // A restore reads only the index of this log id, so the term and the node id are placeholders.
     let last_log_id =
         Some(log_id_from_wire(&peer::LogId { term: 0, node_id: 0, index: applied.index.get() }));
     let meta = SnapshotMeta { last_log_id, ..SnapshotMeta::default() };

@@ -35,7 +35,7 @@ pub(super) struct GapFiller {
 enum FillOutcome {
     /// Some of the gap is filled.
     Filled,
-    /// The peer lacks these parts too. It may get the others later.
+    /// Nothing was filled. The peer is missing these parts of the gap too, and may be able to supply the rest later.
     Lacks(Gaps),
 }
 
@@ -57,7 +57,8 @@ impl GapFiller {
                 let mut made_progress = false;
                 for gap in wanted.iter().rev() {
                     // Single failures are usual, so only a series of them is logged.
-                    made_progress |= self.query_members(gap, pause == PAUSE_MAX).await;
+                    let warns_on_failure = pause == PAUSE_MAX;
+                    made_progress |= self.query_members(gap, warns_on_failure).await;
                 }
                 if made_progress {
                     pause = PAUSE_MIN;
@@ -77,7 +78,8 @@ impl GapFiller {
     }
 
     /// Queries one member after the other until one has some of the events. Returns whether any were fetched.
-    async fn query_members(&self, gap: &HistoryGap, warns: bool) -> bool {
+    /// If none were, marks as lost the events that all members lack, or that a member already knows to be lost.
+    async fn query_members(&self, gap: &HistoryGap, warns_on_failure: bool) -> bool {
         let reachable = reachable_peers(&self.consensus);
         let this_gap = Gaps::from_iter([gap.clone()]);
         let mut lacked_by_all = this_gap.clone();
@@ -91,7 +93,7 @@ impl GapFiller {
                     lacked_by_all = lacked_by_all.shared_with(&peer_gaps);
                     peer_gaps.lost().iter().for_each(|lost| known_as_lost.insert(lost.clone()));
                 }
-                Err(error) if warns => tracing::warn!(%peer, %error, "{gap} cannot be fetched; trying again"),
+                Err(error) if warns_on_failure => tracing::warn!(%peer, %error, "{gap} cannot be fetched; trying again"),
                 Err(error) => tracing::debug!(%peer, %error, "{gap} cannot be fetched; trying again"),
             }
         }
@@ -116,8 +118,8 @@ impl GapFiller {
             Err(FetchError::OlderRelease) => {
                 let snapshots = self.snapshots.clone();
                 let gap = gap.clone();
-                let kept = blocking(move || Ok(received_list::listing(&snapshots, peer, &gap))).await?;
-                (kept.ok_or(FetchError::OlderRelease)?, false)
+                let from_snapshot = blocking(move || Ok(received_list::listing(&snapshots, peer, &gap))).await?;
+                (from_snapshot.ok_or(FetchError::OlderRelease)?, false)
             }
             listed => (listed?, true),
         };
@@ -129,7 +131,7 @@ impl GapFiller {
             let last = segment.last_index.get();
             match history_transfer::fetch(peers, peer, &self.history, segment).await {
                 Ok(()) => tracing::debug!(%peer, segment = segment.name, "fetched a history segment"),
-                // Older releases never merge, so the segment has expired since their snapshot listed it.
+                // Older releases never merge segments, so this one must have expired after the snapshot listed it.
                 Err(FetchError::Gone(_)) if !is_current && gap.class == EventClass::Telemetry => {}
                 Err(error @ FetchError::Damaged(_)) => {
                     tracing::error!(%peer, %error, "a history segment cannot be fetched from this node");
@@ -137,7 +139,7 @@ impl GapFiller {
                 }
                 Err(error) => return Err(error),
             }
-            // The events of one entry may begin in the segment before.
+            // Entry `first` does not count as filled yet, because its events may begin in the previous segment.
             let filled = listed.without(&peer_gaps).within(&(first + 1..u64::MAX));
             self.change(move |history| history.close_gaps(&filled)).await?;
         }

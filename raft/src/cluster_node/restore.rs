@@ -47,7 +47,8 @@ pub(super) fn check_finished(data_dir: &Path) -> Result<(), StartError> {
     Err(StartError::Refused(format!("data directory {}: {reason}", data_dir.display())))
 }
 
-/// Fills an empty data directory like that of a returning member. A directory that already belongs to a
+/// Fills an empty data directory from `backup`, so that the node starts as if it were a restarted member.
+/// A directory that already belongs to a
 /// member is left as it is, because a restarted node gets the same flags again.
 pub(super) async fn restore(
     backup: &Path,
@@ -115,7 +116,7 @@ fn clear(dir: &Path) -> io::Result<()> {
     for folder in RECREATED_FOLDERS.map(|name| dir.join(name)).into_iter().filter(|folder| folder.exists()) {
         fs::remove_dir_all(folder)?;
     }
-    // These may be from another backup. The folder itself marks the restore as unfinished.
+    // The unpacked files may be from another backup. Their folder stays, because it marks the restore as unfinished.
     for file in fs::read_dir(dir.join(UNFINISHED))? {
         fs::remove_file(file?.path())?;
     }
@@ -161,7 +162,8 @@ fn store_model_file(
     artifacts: &ArtifactStore,
     runtime: &Handle,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let mut upload = runtime.block_on(artifacts.upload(0))?;
+    let unknown_size = 0;
+    let mut upload = runtime.block_on(artifacts.upload(unknown_size))?;
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let length = file.read(&mut chunk)?;
@@ -200,7 +202,7 @@ fn found_new_cluster(
         fs::remove_file(file)?;
     }
     let last = LogIndex::new(meta.last_log_id.map_or(0, |log_id| log_id.index));
-    // A segment may have later events, which never happen to the restored state.
+    // A segment may hold events from after the snapshot, which the restored state does not include.
     history.truncate_after(last)?;
     let gaps = read_gaps(&unfinished)?;
     if !gaps.is_empty() {
@@ -249,7 +251,7 @@ fn refound(
     joining: MemberCommand,
     wall_time: WallTime,
 ) -> Result<FoundedCluster, Rejection> {
-    // The old cluster may have logged rows after the backup.
+    // The old cluster may have written rows to the inference log after the backup. Those rows are lost.
     let rows = LoggedRows::LostUntil(wall_time);
     let removals = Vec::from_iter(state.members.iter().map(|member| removal(&state, member.node_id, rows)));
     let mut context = EntryContext {

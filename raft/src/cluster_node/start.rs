@@ -75,7 +75,7 @@ pub(super) async fn start(
     let role = storage.identity.role(storage.log.store.marker())?;
 
     let watchdog = Watchdog::new();
-    let own = OwnIdentity::default();
+    let own_identity = OwnIdentity::default();
     let raft_service = RaftService::default();
     let membership_service = MembershipService::new(
         storage.identity.clone(),
@@ -87,9 +87,9 @@ pub(super) async fn start(
         .add_service(raft_service.server())
         .add_service(membership_service.server())
         .add_service(storage.artifacts.server());
-    let listener = config.peer_listener.try_clone().map_err(other)?;
+    let listener = config.peer_listener.try_clone().map_err(other_error)?;
     let acceptor = PeerAcceptor { forwarding: config.forwarding.clone(), tls: config.tls.clone() };
-    let server = PeerServer::start(listener, services, acceptor, own.clone(), &watchdog).map_err(other)?;
+    let server = PeerServer::start(listener, services, acceptor, own_identity.clone(), &watchdog).map_err(other_error)?;
     on_listening();
 
     let membership = enter_cluster(&config, &storage, role).await?;
@@ -100,7 +100,7 @@ pub(super) async fn start(
     for (member, address) in &membership.members {
         peers.learn_address(*member, address);
     }
-    let _ = own.set(identity);
+    let _ = own_identity.set(identity);
 
     let Storage {
         data_dir,
@@ -150,7 +150,7 @@ pub(super) async fn start(
         timing,
         in_flight: Semaphore::new(PROPOSALS_IN_FLIGHT_MAX),
     });
-    let health = HealthMonitor::new(consensus.clone(), &config.data_dir, config.durability).map_err(other)?;
+    let health = HealthMonitor::new(consensus.clone(), &config.data_dir, config.durability).map_err(other_error)?;
     raft_service.begin(ServiceDeps {
         consensus: consensus.clone(),
         contact,
@@ -298,11 +298,11 @@ async fn enter_cluster(
             }
         }
     };
-    storage.log.store.set_marker(membership.cluster_id).await.map_err(other)?;
+    storage.log.store.set_marker(membership.cluster_id).await.map_err(other_error)?;
     let identity = storage.identity.clone();
     let cluster_id = membership.cluster_id;
     let node_id = membership.node_id;
-    spawn_blocking(move || identity.enter(cluster_id, node_id)).await.map_err(other)??;
+    spawn_blocking(move || identity.enter(cluster_id, node_id)).await.map_err(other_error)??;
     Ok(membership)
 }
 
@@ -343,11 +343,11 @@ async fn found_cluster(
     identity: &IdentityStore,
     config: &ClusterNodeConfig,
 ) -> Result<(), StartError> {
-    let is_initialised = raft.is_initialized().await.map_err(other)?;
+    let is_initialised = raft.is_initialized().await.map_err(other_error)?;
     if !is_initialised {
         let addr = config.addresses.peer.clone();
         let alone = BTreeMap::from([(FOUNDER_NODE_ID.get(), BasicNode { addr })]);
-        raft.initialize(alone).await.map_err(other)?;
+        raft.initialize(alone).await.map_err(other_error)?;
     }
     let Introduction { addresses, labels, max_feature_level, starling_version } = introduction_of(config);
     let node_uuid = identity.current().node_uuid;
@@ -364,16 +364,16 @@ async fn found_cluster(
     for command in commands {
         let request_id = RequestId::new(Uuid::now_v7());
         let principal = Principal::node(FOUNDER_NODE_ID);
-        consensus.propose(&principal, request_id, command, FOUNDING_TIMEOUT).await.map_err(other)?;
+        consensus.propose(&principal, request_id, command, FOUNDING_TIMEOUT).await.map_err(other_error)?;
     }
     let identity = identity.clone();
-    spawn_blocking(move || identity.founded()).await.map_err(other)??;
+    spawn_blocking(move || identity.founded()).await.map_err(other_error)??;
     tracing::info!(cluster = %consensus.cluster_id(), "founded the cluster");
     Ok(())
 }
 
 /// Announces the current addresses of a returning member, until a member has accepted them. Does so again
-/// whenever the node is partitioned, because a node that was removed meanwhile gets no log that would inform it.
+/// whenever the node is partitioned, because a node that was removed meanwhile cannot learn that from the Raft log.
 fn announce(
     config: &ClusterNodeConfig,
     identity: &IdentityStore,
@@ -394,10 +394,10 @@ fn announce(
     let live = peers.live();
     let tls = config.tls.clone();
     // Addresses may be given to other machines, so a node at an address from the log may belong to another
-    // cluster. This node is lost only if it was configured to join at that address and reaches no other node.
+    // cluster. That is fatal only if this node was configured to join at that address and reaches no other node.
     let configured = seeds.clone();
     let reachable = peers.live();
-    let is_lost = move |address: &str| {
+    let is_wrong_cluster_fatal = move |address: &str| {
         configured.iter().any(|seed| seed.as_str() == address) && reachable.borrow().len() <= 1
     };
     let addresses = move || {
@@ -420,14 +420,15 @@ fn announce(
             Ok(_) | Err(JoinError::Unavailable(_)) => None,
         };
         if entry == JoinKind::Returning
-            && let Some(fatal) = refusal(join::announce(request.clone(), &tls, &addresses, is_lost).await)
+            && let Some(fatal) = refusal(join::announce(request.clone(), &tls, &addresses, is_wrong_cluster_fatal).await)
         {
             return Some(fatal);
         }
         while status.wait_for(|status| !status.has_quorum).await.is_ok() {
             let call = async {
                 tokio::time::sleep(PARTITIONED_ANNOUNCE_PAUSE).await;
-                refusal(join::announce(request.clone(), &tls, &addresses, |_| false).await)
+                let is_wrong_cluster_fatal = |_: &str| false;
+                refusal(join::announce(request.clone(), &tls, &addresses, is_wrong_cluster_fatal).await)
             };
             let has_quorum = async { status.wait_for(|status| status.has_quorum).await.is_ok() };
             tokio::select! {
@@ -514,6 +515,6 @@ fn raft_timing(config: &ClusterNodeConfig) -> RaftTiming {
     }
 }
 
-fn other(error: impl std::fmt::Display) -> StartError {
+fn other_error(error: impl std::fmt::Display) -> StartError {
     StartError::Other(error.to_string())
 }

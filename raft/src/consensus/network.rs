@@ -35,7 +35,7 @@ const APPEND_BYTES_MAX: usize = PEER_MESSAGE_BYTES_MAX / 2;
 const SNAPSHOT_CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after the last chunk, in which the receiver syncs, decodes and installs the snapshot.
 const SNAPSHOT_INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
-/// openraft allows an append as long as a heartbeat. Entries wait for two syncs of a disk, which may be slow.
+/// Replaces openraft's timeout of one heartbeat interval, because appended entries may wait for two slow disk syncs.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pauses between calls to a node that does not answer: short enough for an election, long enough not to
 /// flood the program's log.
@@ -50,7 +50,7 @@ const BACKOFF: [Duration; 4] = [
 #[derive(Clone)]
 pub struct RaftNetwork {
     pub(crate) peers: Peers,
-    /// Records the responses.
+    /// The last entry that each peer has acknowledged, used to detect a peer that has lost entries.
     pub(crate) acknowledged: Acknowledgements,
     pub(crate) lost_quorum: LostQuorum,
     /// Limit for an append without entries. openraft's own is one heartbeat interval, which distant nodes exceed.
@@ -174,8 +174,8 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
         let answer = wire::append_response_from_wire(answer, previous, last_sent).map_err(malformed)?;
         match &answer {
             Ok(Some(last)) => self.acknowledged.record(self.target, &vote, *last),
-            // After this answer openraft would send the node nothing more. So openraft gets it only once the
-            // node has lost its vote.
+            // The node lacks an entry that it had acknowledged. If openraft saw this conflict, it would stop sending to
+            // the node. So the node is reported as unreachable until it is no longer a voter.
             Err(AppendError::Conflict { .. }) if previous <= last_acknowledged => {
                 self.acknowledged.mark_lost(self.target);
                 return Err(RPCError::Unreachable(Unreachable::new(&LostEntries)));
@@ -220,7 +220,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeer {
             .channel(self.target)
             .map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))?;
         let mut client = sized(RaftClient::new(channel));
-        // This is no storage error, since a newer snapshot may have replaced the file in the meantime.
+        // A failure is not reported as a storage error, since a newer snapshot may simply have replaced the file.
         let parts = snapshot_stream::send(vote, &snapshot.meta, &snapshot.snapshot)
             .await
             .map_err(|error| StreamingError::Network(NetworkError::new(&error)))?;

@@ -95,7 +95,7 @@ pub(crate) async fn propose(
 fn require_readable(state: &State, command: &Command) -> Result<(), Rejection> {
     match state.require_feature_level(command) {
         Err(refused @ Rejection::FeatureNotEnabled { .. }) => Err(refused),
-        // Any other reason against the command is decided in the log.
+        // Any other rejection is left to the state machine, when it applies the command.
         _ => Ok(()),
     }
 }
@@ -110,10 +110,10 @@ pub(crate) async fn wait_for_feature_level(
     let mut applied = core.applied.watch();
     let decided = applied.wait_for(|applied| {
         let state = &applied.state;
-        let all_can = state.members.iter().all(|member| member.max_feature_level >= command.feature_level());
-        require_readable(state, command).is_ok() || !all_can
+        let all_members_can_read = state.members.iter().all(|member| member.max_feature_level >= command.feature_level());
+        require_readable(state, command).is_ok() || !all_members_can_read
     });
-    // The state decides, whether or not the wait has ended in time.
+    // A timeout needs no handling, because the check below uses the current state either way.
     let _ = tokio::time::timeout(time_until(deadline).unwrap_or_default(), decided).await;
     require_readable(&core.applied.state().state, command)
 }

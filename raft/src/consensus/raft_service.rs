@@ -107,9 +107,9 @@ impl Raft for RaftService {
             if leader_has_quorum {
                 deps.contact.record();
             }
-            let followed_to = response.as_ref().ok().copied().flatten();
-            if let Some(may_stand) = deps.stale_disk.on_leader_call(lost_up_to, followed_to) {
-                raft.runtime_config().elect(may_stand);
+            let last_accepted = response.as_ref().ok().copied().flatten();
+            if let Some(may_stand_for_election) = deps.stale_disk.on_leader_call(lost_up_to, last_accepted) {
+                raft.runtime_config().elect(may_stand_for_election);
             }
         }
         Ok(Response::new(wire::append_response_to_wire(&response)))
@@ -253,6 +253,7 @@ async fn install(
     let sender = NodeId::new(vote.leader_id.node_id);
     let snapshots = deps.snapshots.clone();
     let path = snapshot.path.clone();
+    // Save the snapshot's list of history segments, since a sender of an older release cannot be asked for it later.
     let kept = history_transfer::blocking(move || received_list::keep(&snapshots, sender, &path)).await;
     kept.map_err(|error| {
         tracing::warn!(%sender, %error, "a received snapshot cannot be used");

@@ -20,7 +20,7 @@ use starling_domain::NodeId;
 pub struct LeaderContact(Arc<Mutex<Option<Instant>>>);
 
 impl LeaderContact {
-    /// Records a call that this node has just followed.
+    /// Records that this node has just accepted a call from a leader.
     pub fn record(&self) {
         *self.0.lock() = Some(Instant::now());
     }

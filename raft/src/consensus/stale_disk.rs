@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use super::wire::{LogId, Vote};
 use starling_domain::NodeId;
 
-/// A node that is still a voter after this time ends, because the other voters are too few to continue
-/// without it.
+/// If a node with a stale disk is still a voter after this time, it shuts down: too few other voters are reachable to
+/// take its vote away.
 const VOTE_LOST_WITHIN: Duration = Duration::from_secs(20);
 
 /// The last entry that each node has acknowledged to this node as leader. Cheap to clone.
@@ -65,7 +65,7 @@ impl Acknowledgements {
         self.0.lock().get(&node).filter(|known| known.is_lost && known.vote == *vote).map(|known| known.last)
     }
 
-    /// Nodes that have lost entries and do not receive them again yet.
+    /// Nodes that have lost entries and whose replication has not been restarted yet.
     pub(crate) fn stale_nodes(&self) -> BTreeSet<NodeId> {
         self.0.lock().iter().filter(|(_, known)| known.is_lost).map(|(node, _)| *node).collect()
     }
@@ -103,12 +103,12 @@ impl Default for StaleDiskState {
 
 impl StaleDiskState {
     /// Takes a call from a leader: `missing` is the last entry that this node has lost according to the
-    /// leader, `followed_to` the last entry that this node now has. If the call changes whether this node may
+    /// leader, `last_accepted` the last entry that this node now has. If the call changes whether this node may
     /// stand for election, returns the new value.
-    pub(super) fn on_leader_call(&self, missing: Option<LogId>, followed_to: Option<LogId>) -> Option<bool> {
+    pub(super) fn on_leader_call(&self, missing: Option<LogId>, last_accepted: Option<LogId>) -> Option<bool> {
         let mut may_stand = None;
         self.0.send_if_modified(|state| {
-            let next = next_state(*state, missing, followed_to);
+            let next = next_state(*state, missing, last_accepted);
             if (next == CopyState::Complete) != (*state == CopyState::Complete) {
                 may_stand = Some(next == CopyState::Complete);
             }
@@ -150,13 +150,13 @@ impl StaleDiskState {
     }
 }
 
-fn next_state(current: CopyState, missing: Option<LogId>, followed_to: Option<LogId>) -> CopyState {
+fn next_state(current: CopyState, missing: Option<LogId>, last_accepted: Option<LogId>) -> CopyState {
     match (current, missing) {
         (CopyState::Voter { since, .. }, Some(acknowledged)) => CopyState::Voter { acknowledged, since },
         (_, Some(acknowledged)) => CopyState::Voter { acknowledged, since: Instant::now() },
         (CopyState::Complete, None) => CopyState::Complete,
         (CopyState::Voter { acknowledged, .. } | CopyState::CatchingUp { acknowledged }, None) => {
-            if followed_to >= Some(acknowledged) {
+            if last_accepted >= Some(acknowledged) {
                 CopyState::Complete
             } else {
                 CopyState::CatchingUp { acknowledged }

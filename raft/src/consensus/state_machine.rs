@@ -32,8 +32,8 @@ const DIGESTS_KEPT: usize = 64;
 /// SHA-256 of a state's canonical bytes.
 pub type StateDigest = [u8; 32];
 
-/// The history of this node. The state machine appends to it, and other tasks read it. It is locked for a
-/// write or an fsync at most.
+/// The history of this node. The state machine appends to it, and other tasks read it. The lock is never held
+/// for longer than one write or fsync.
 pub type SharedHistory = Arc<Mutex<History>>;
 
 /// The part of the state machine that the rest of the node sees. Cheap to clone.
@@ -59,7 +59,7 @@ impl Applied {
         self.published.clone()
     }
 
-    /// The log time that a leader would stamp at `then`, now or a little earlier: the time of the last
+    /// The log time that a leader would stamp at `then` (which is now or in the recent past): the time of the last
     /// applied entry, plus the time since then by the monotonic clock. Wait-free.
     pub fn log_time_at(&self, then: Instant) -> LogTime {
         self.shared.clock.at(then)
@@ -156,6 +156,7 @@ impl StateMachine {
         let (events, outcome) = self.state.apply(&context, &envelope.command);
         records.extend(events.into_iter().map(|event| HistoryRecord::new(&context, event)));
         let is_checkpoint = matches!(envelope.command, Command::Cluster(ClusterCommand::Checkpoint));
+        // A retried request gets the outcome of its first attempt, which has an earlier log index.
         let is_first_answer = outcome.as_ref().is_ok_and(|accepted| accepted.log_index == context.log_index);
         if is_checkpoint && is_first_answer {
             self.record_digest(context.log_index).await?;
@@ -219,7 +220,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let history = self.history.clone();
         let skipped = index_of(self.last_applied).get() + 1..index_of(meta.last_log_id).get() + 1;
         let install = move || {
-            // The gap is durable first. Once the snapshot is adopted, Raft never sends the skipped entries.
+            // Record on disk that the history lacks the skipped entries before adopting the snapshot, because Raft
+            // never sends them afterwards.
             history.lock().skip(&skipped)?;
             snapshots.adopt(&snapshot)
         };

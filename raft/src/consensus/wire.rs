@@ -120,8 +120,8 @@ pub fn append_request_from_wire(
     })
 }
 
-/// A follower accepts all entries of a request, or none. Without a conflict's hint, the leader searches for the last
-/// common entry.
+/// A follower accepts all entries of a request, or none. The hint of a conflict is not sent, so the leader searches
+/// for the last common entry itself.
 pub fn append_response_to_wire(response: &AppendResult<TypeConfig>) -> peer::AppendEntriesResponse {
     use peer::append_entries_response::Result as Wire;
     let result = match response {
@@ -158,8 +158,9 @@ pub fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> peer::VoteRequ
     }
 }
 
-/// The message does not name the leader that hands over. It counts as the leader of `own_vote` only if the candidate's
-/// term is the next one, so a delayed handover cannot unseat a later leader.
+/// In a leadership transfer, the message does not say which leader is handing over. This node assumes that it is the
+/// leader in `own_vote`, but only if the candidate's term directly follows that leader's. So a delayed transfer cannot
+/// unseat a later leader.
 pub fn vote_request_from_wire(
     request: &peer::VoteRequest,
     own_vote: Vote,

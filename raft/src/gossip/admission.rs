@@ -22,7 +22,7 @@ const CANDIDATES_MAX: usize = 4_096;
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 /// The magic number, the version and the type of the message.
 const HEADER_BYTES: usize = 4;
-/// `Syn` and `SynAck`.
+/// The type codes of chitchat's `Syn` and `SynAck` messages.
 const TYPES_WITH_DIGEST: [u8; 2] = [0, 1];
 /// Size limit of a digest entry. The longest id and address of a node need 73 bytes.
 const ENTRY_BYTES_MAX: usize = 128;
@@ -65,7 +65,7 @@ impl Entry<'_> {
 }
 
 impl Admission {
-    /// Records the identities in a packet of this node, and frees those that have been gone for a while.
+    /// Records the identities in a packet that this node sends, and forgets those that have been gone for a while.
     pub(super) fn sent(&mut self, packet: &[u8], now: Instant) {
         let Some((entries, _)) = has_digest(packet).then(|| digest(packet)).flatten() else { return };
         for entry in entries {
@@ -82,8 +82,8 @@ impl Admission {
             return Some(packet.to_vec());
         }
         let (entries, rest) = digest(packet)?;
-        let at_sender = entries.iter().map(|entry| &entry.id).filter(|id| id.gossip_advertise_addr == from);
-        let sender = at_sender.max_by_key(|id| id.generation_id);
+        let ids_at_sender_address = entries.iter().map(|entry| &entry.id).filter(|id| id.gossip_advertise_addr == from);
+        let sender = ids_at_sender_address.max_by_key(|id| id.generation_id);
         let mut remaining =
             DIGEST_BYTES_MAX.saturating_sub(self.known.values().map(|known| known.bytes).sum());
         let admitted = Vec::from_iter(

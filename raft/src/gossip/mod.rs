@@ -24,7 +24,7 @@ use self::transport::PeerTransport;
 use crate::peers::tls::PeerTls;
 use starling_domain::{Addresses, ClusterId, FeatureLevel, NodeId, NodeUuid};
 
-/// Supported cluster size. A gossip packet can list three starts of each of this many nodes.
+/// Supported cluster size. A gossip packet can list each of this many nodes three times (a restart adds an entry).
 pub const RUNNING_NODES_DESIGNED_FOR: usize = 256;
 /// From this level on, all nodes accept compressed packets.
 pub(crate) const COMPRESSED_SINCE: FeatureLevel = FeatureLevel::new(18);
@@ -32,7 +32,7 @@ pub(crate) const COMPRESSED_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// The gossip about one live member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LivePeer {
-    /// Its current addresses. After a restart on other ports they are newer than those in the log.
+    /// Its current addresses. After a restart on other ports they are newer than those in the Raft log.
     pub addresses: Addresses,
     /// Index up to which it has applied the log; up to a second old.
     pub applied_index: u64,
@@ -119,7 +119,7 @@ impl Gossip {
         Self { inlet, live, left_out, vitals, fatal, task }
     }
 
-    /// The entry for packets from other nodes.
+    /// The handle through which packets from other nodes are delivered to gossip.
     pub fn inlet(&self) -> GossipInlet {
         self.inlet.clone()
     }
@@ -129,7 +129,7 @@ impl Gossip {
         self.live.clone()
     }
 
-    /// Number of running nodes that this node does not track, because its digest is full.
+    /// Number of running nodes that this node does not track, because the list of nodes in its packets is full.
     pub fn left_out(&self) -> usize {
         self.left_out.load(Ordering::Relaxed)
     }

@@ -18,7 +18,8 @@ use super::{GossipConfig, GossipEnd, LivePeer, LivePeers, Vitals};
 
 /// Interval at which load and applied index are published.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which dead nodes are remembered. They remain in the packets for half of it. `seek` finds members after that.
+/// Time for which dead nodes are remembered. They are listed in packets for the first half of that time.
+/// A member that returns later is found again by `seek`.
 const DEAD_NODE_GRACE: Duration = Duration::from_mins(2);
 /// Pauses before the names of unresponsive nodes are looked up again.
 const SEEK_PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -52,7 +53,7 @@ impl GossipSession {
         let own = own_entry(config, identity);
         let chitchat_config = chitchat_config(config, identity);
         let handle = Arc::new(spawn_chitchat(chitchat_config, initial_keys(&own), transport).await?);
-        let (usurped_tx, duplicate_node) = watch::channel(None);
+        let (duplicate_node_tx, duplicate_node) = watch::channel(None);
         let chitchat = handle.chitchat();
         let live_nodes = chitchat.lock().await.live_nodes_watcher();
         let mut tasks = JoinSet::new();
@@ -64,7 +65,7 @@ impl GossipSession {
             live.subscribe(),
         ));
         tasks.spawn(publish_vitals(Arc::clone(&chitchat), vitals));
-        tasks.spawn(follow(own, live_nodes, live, usurped_tx));
+        tasks.spawn(follow(own, live_nodes, live, duplicate_node_tx));
         Ok(Self { handle, duplicate_node, tasks })
     }
 
@@ -98,7 +99,7 @@ fn chitchat_config(config: &GossipConfig, identity: SessionIdentity) -> Chitchat
         cluster_id: config.cluster_id.to_string(),
         gossip_interval: config.interval,
         listen_addr: identity.own_address,
-        // `seek` contacts the seeds that are names.
+        // `seek` contacts the seeds that are host names.
         seed_nodes: config.seeds.iter().filter(|seed| is_ip_address(seed)).cloned().collect(),
         failure_detector_config: FailureDetectorConfig {
             // With the default of 5 s, the death of a new node is noticed only after half a minute.
@@ -211,6 +212,7 @@ async fn follow(
                     && entry.gossip_address == own.gossip_address;
                 if is_this_process { own.peer = entry.peer } else { others.push(entry) }
             }
+            // Picks one entry for each node id, and detects ids that several processes claim.
             settle(&own, others)
         };
         for dispute in settled.disputed.iter().filter(|dispute| !reported.contains(*dispute)) {

@@ -1,5 +1,5 @@
-//! Sends chitchat's packets as calls of `Membership.Gossip`: one call for each packet, to an address, marked
-//! with the cluster. There is no separate socket.
+//! Sends chitchat's packets as calls of `Membership.Gossip`: each call carries one packet and the
+//! cluster id. There is no separate socket.
 //!
 //! Gossip may lose packets, so nothing here waits or queues for long. A packet that cannot be sent at once is
 //! dropped, and a call that takes too long is cancelled.
@@ -39,7 +39,7 @@ const CHANNELS_MAX: usize = 256;
 /// Shorter packets gain too little from gzip.
 const COMPRESSED_FROM_BYTES: usize = 256;
 
-/// The entry for packets from other nodes, used by the Membership service. Cheap to clone.
+/// The handle through which the Membership service delivers packets from other nodes. Cheap to clone.
 #[derive(Clone)]
 pub struct GossipInlet {
     inbox: mpsc::Sender<(SocketAddr, Bytes)>,
@@ -147,6 +147,7 @@ impl PeerSocket {
 #[async_trait]
 impl Socket for PeerSocket {
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
+        // Discard the calls that have finished.
         while self.calls.try_join_next().is_some() {}
         let packet = GossipPacket {
             from: self.own_address.clone(),

@@ -93,8 +93,8 @@ fn diagnose(observation: &MemberObservation, leader: NodeId) -> Option<NodeProbl
     observation.report.disk.or(behind).or(cut_off)
 }
 
-/// The leader is at fault if the voters that can connect to it are no majority, while the others could elect a
-/// leader without its vote.
+/// Whether failed connections to the leader are blamed on the leader. They are if it has no majority together with the
+/// healthy voters, while the healthy and the cut-off voters could elect a new leader without it.
 fn is_leader_unreachable(
     leader: NodeId,
     voters: &[NodeId],
@@ -104,7 +104,8 @@ fn is_leader_unreachable(
     let others_with = |problem: Option<&NodeProblem>| {
         voters.iter().filter(|voter| **voter != leader && problems.get(voter) == problem).count()
     };
-    let connected = others_with(None);
+    let no_problem = None;
+    let connected = others_with(no_problem);
     let cut_off = others_with(Some(&NodeProblem::CannotConnectTo(leader)));
     // The 1 is the leader itself.
     connected + 1 < majority && connected + cut_off >= majority

@@ -36,8 +36,8 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_millis(100);
 const EVALUATION_PAUSE: Duration = Duration::from_millis(20);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shortest time for which a member may be unresponsive, behind or unable to connect. It is also the time for
-/// which a verdict holds, so it must outlast an election.
+/// Lower bound of the *tolerance*: how long a member may be unresponsive, behind or unable to connect before it counts
+/// as unhealthy. A verdict is valid for the same time, so the tolerance must outlast an election.
 const TOLERANCE_MIN: Duration = Duration::from_secs(5);
 
 pub(crate) struct HealthMonitor {
@@ -54,7 +54,7 @@ pub(crate) struct HealthMonitor {
 }
 
 impl HealthMonitor {
-    /// The disk is checked only if the log waits for it.
+    /// The disk is checked only if `durability` makes writes to the Raft log wait for a sync.
     pub(crate) fn new(
         consensus: Consensus,
         data_dir: &Path,
@@ -148,8 +148,8 @@ impl HealthMonitor {
         loop {
             let health = self.publish();
             let raft = self.consensus.status();
-            // Failed calls say nothing about a link while one of its ends is partitioned or down. They
-            // outlast an election, so that a new leader knows the broken links at once.
+            // Failed calls say nothing about a link while one of its ends is partitioned or down. Other failures
+            // are remembered across an election, so that a new leader knows the broken links at once.
             let is_running = |node: NodeId| {
                 health.healthy.contains(&node)
                     || raft.leader == Some(node)
@@ -243,6 +243,7 @@ impl HealthMonitor {
                 log_changes(&last_verdict.problems, &verdict.problems);
                 called.clear();
             }
+            // Derive the cluster's time from the members' clocks, and send it to them with the verdict.
             clocks.retain(|node, _| verdict.members.contains(node));
             let times = clocks
                 .values()

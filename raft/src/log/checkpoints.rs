@@ -41,7 +41,8 @@ impl Checkpoints {
         Self { dir: snapshots.join(FOLDER), interval_events, writing: Arc::default() }
     }
 
-    /// Keeps an installed or restored snapshot, so that a gap before it hides no later state.
+    /// Keeps an installed or restored snapshot as a checkpoint, so that later states can be rebuilt even if earlier
+    /// events are missing.
     pub(crate) fn keep(&self, index: LogIndex, snapshot: &Path) {
         let path = self.path(index.get());
         let kept = fs::create_dir_all(&self.dir).and_then(|()| match fs::hard_link(snapshot, &path) {
@@ -53,7 +54,7 @@ impl Checkpoints {
         }
     }
 
-    /// `index` must be applied. Writes the checkpoints that are missing on the way.
+    /// Rebuilds the state at `index`, which this node must have applied. Writes missing checkpoints during the replay.
     pub fn state_at(&self, history: &Mutex<History>, index: LogIndex) -> Result<PastState, HistoryError> {
         let (mut from, mut state) = match self.newest_by(index.get())? {
             Some((checkpoint_index, state)) => (checkpoint_index + 1, state),

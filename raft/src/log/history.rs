@@ -138,7 +138,7 @@ pub struct SegmentInfo {
     pub last_index: LogIndex,
     /// Size of the whole file.
     pub size_bytes: u64,
-    /// SHA-256 of everything before the footer, which holds the digest too. The footer follows from the rest,
+    /// SHA-256 of everything before the footer, which holds the digest too. The footer is computed from the rest,
     /// so the digest identifies the whole file.
     pub sha256: [u8; 32],
 }
@@ -271,8 +271,8 @@ impl History {
             .collect()
     }
 
-    /// The segments that a snapshot lists. Nodes below [`RANGES_SINCE`] fetch them, and then take their history for
-    /// complete. So an open gap is listed as a segment that cannot be fetched.
+    /// The segments that a snapshot lists. Nodes below [`RANGES_SINCE`] fetch them, and then assume that their history
+    /// is complete. To prevent that, a gap that may still be filled is listed as a segment that cannot be fetched.
     pub fn segments_for_snapshot(&self, level: FeatureLevel) -> Vec<SegmentInfo> {
         if level >= RANGES_SINCE {
             return Vec::new();
@@ -309,7 +309,7 @@ impl History {
         if let Some(oldest) = listed.first()
             && !older.is_empty()
         {
-            // The events of one entry may begin in the segment before.
+            // Exclude the first entry of the oldest listed segment, because its events may begin in an unlisted one.
             indexes.start = indexes.start.max(oldest.name.first_index.get() + 1);
         }
         Ok(Listing { indexes, segments: listed.iter().map(SealedSegment::info).collect(), gaps: self.gaps() })
@@ -331,7 +331,7 @@ impl History {
         path.filter(|path| path.file_name().is_some_and(|file| file == name))
     }
 
-    /// The last local segment of the same class that begins with the named one, or before it.
+    /// The last local segment of the same class that starts at or before the first index of the segment `name`.
     fn beginning_by(&self, name: &str) -> Option<&SealedSegment> {
         let name: SegmentName = name.parse().ok()?;
         self.classes.get(&name.class)?.beginning_by(name.first_index)

@@ -29,8 +29,8 @@ use starling_domain::{EventClass, LogIndex, NodeId};
 const CHUNK_BYTES: usize = 1 << 20;
 /// A sender that sends nothing for this long counts as gone.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of segments in one listing. The classes take turns after each, so the newest events of both
-/// come first.
+/// Maximum number of segments in one listing. The caller alternates between audit and telemetry listings, so it
+/// fetches the newest events of both classes first.
 const LISTED_MAX: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
@@ -148,7 +148,7 @@ async fn download(peers: &Peers, peer: NodeId, segment: &SegmentInfo, into: &Pat
     let file = received.map_err(|error| match error {
         TransferError::Io(error) => FetchError::Io(error),
         TransferError::Sender(_) | TransferError::Stalled(_) => FetchError::Call(error.to_string()),
-        // A merged segment has the name of its first part.
+        // The listed segment has since been merged with later ones, and the longer result has kept its name.
         TransferError::TooLong { .. } => FetchError::Gone(segment.name.clone()),
         TransferError::TooShort { .. } => FetchError::Damaged(segment.name.clone()),
     })?;

@@ -1,7 +1,7 @@
 //! Snapshot files. A node restarts from its newest snapshot, and sends it to a node that has fallen too far
 //! behind.
 //!
-//! Layout, format version 1, integers big-endian:
+//! Layout of format version 1. Integers are big-endian, and sizes in bytes are in parentheses:
 //!
 //! - magic `STLSNP`, format version (2);
 //! - chunks: length (4, at most 64 KiB), CRC32C of length and bytes (4), bytes;
@@ -65,25 +65,25 @@ struct SegmentV1 {
 }
 
 impl From<&SegmentInfo> for SegmentV1 {
-    fn from(live: &SegmentInfo) -> Self {
+    fn from(info: &SegmentInfo) -> Self {
         Self {
-            name: live.name.clone(),
-            first_index: live.first_index.get(),
-            last_index: live.last_index.get(),
-            size_bytes: live.size_bytes,
-            sha256: live.sha256,
+            name: info.name.clone(),
+            first_index: info.first_index.get(),
+            last_index: info.last_index.get(),
+            size_bytes: info.size_bytes,
+            sha256: info.sha256,
         }
     }
 }
 
 impl From<SegmentV1> for SegmentInfo {
-    fn from(frozen: SegmentV1) -> Self {
+    fn from(stored: SegmentV1) -> Self {
         Self {
-            name: frozen.name,
-            first_index: LogIndex::new(frozen.first_index),
-            last_index: LogIndex::new(frozen.last_index),
-            size_bytes: frozen.size_bytes,
-            sha256: frozen.sha256,
+            name: stored.name,
+            first_index: LogIndex::new(stored.first_index),
+            last_index: LogIndex::new(stored.last_index),
+            size_bytes: stored.size_bytes,
+            sha256: stored.sha256,
         }
     }
 }
@@ -117,6 +117,7 @@ fn write_chunks(file: impl Write, preface: &[u8], state: &[u8]) -> io::Result<u6
     hashed.write_all(MAGIC_AND_VERSION)?;
     let mut beginning = (preface.len() as u64).to_be_bytes().to_vec();
     beginning.extend_from_slice(preface);
+    // The empty chunk marks the end.
     for chunk in beginning.chunks(CHUNK_BYTES).chain(state.chunks(CHUNK_BYTES)).chain([&[][..]]) {
         let length = (chunk.len() as u32).to_be_bytes();
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&length), chunk);

@@ -129,7 +129,7 @@ impl SnapshotDir {
     }
 
     /// Moves a complete and durable file that was received from another node into the folder, and reads it.
-    /// It also becomes a checkpoint. Blocks.
+    /// It is also kept as a checkpoint, from which past states can be rebuilt. Blocks.
     pub fn adopt(&self, file: &SnapshotFile) -> io::Result<Snapshot> {
         let snapshot = Snapshot::read(&file.path)?;
         let path = self.complete_path(&snapshot.meta);
@@ -162,7 +162,7 @@ impl SnapshotDir {
         let surplus = files.len().saturating_sub(KEPT);
         for path in files.into_iter().take(surplus) {
             match fs::remove_file(path) {
-                // Another snapshot that is written at the same time removes old files too.
+                // `NotFound` is ignored, because the writer of another snapshot may be pruning at the same time.
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }

@@ -1,5 +1,5 @@
-//! Admits new nodes and takes the new addresses of returned members. A request is checked against the state,
-//! then becomes a command in the log.
+//! Admits new nodes and records the new addresses of restarted members. A request is checked against the state,
+//! then becomes a command in the Raft log.
 
 use std::time::Duration;
 
@@ -84,8 +84,8 @@ impl JoinPolicy for LogAdmission {
     }
 }
 
-/// Whether the founder is a member. The first member gets the id by which Raft knew the founder before there
-/// was a log, so no other node may join before it.
+/// Whether the founder (the node that created the cluster) has become a member. It must be the first to join, because
+/// Raft already knows it under the id that the first member gets.
 fn is_founded(state: &State) -> bool {
     state.cluster.id.is_some() && state.members.iter().next().is_some()
 }

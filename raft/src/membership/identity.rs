@@ -1,13 +1,13 @@
 //! The identity of this node, in `data/identity.json`. The file is written under another name, synced and
 //! renamed.
 //!
-//! The file names a cluster only after the log store's own marker for the cluster is synced. So the two
+//! The file names a cluster only after the Raft log store has synced that cluster's id (its *marker*). So the two
 //! together distinguish an interrupted first start from a lost disk:
 //!
 //! | file names a cluster | store has the marker | what it is                           |
 //! |----------------------|----------------------|--------------------------------------|
 //! | no                   | no                   | a first start, interrupted or not    |
-//! | no                   | yes                  | interrupted on the way in: go on     |
+//! | no                   | yes                  | interrupted while joining: continue  |
 //! | there is no file     | yes                  | the identity is lost: refuse         |
 //! | yes                  | yes, the same        | a member                             |
 //! | yes                  | no, or another       | the log is lost: refuse              |

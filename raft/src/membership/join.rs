@@ -44,7 +44,7 @@ pub struct Admitted {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// The refusal is final as things are: the cluster is another one, the node was removed or is too old, or
+    /// Asking again will not help: a different cluster has answered, the node was removed or is too old, or
     /// its id belongs to another node.
     #[error("the cluster refuses this node: {reason}")]
     Refused { reason: String, is_removed: bool },
@@ -115,12 +115,12 @@ pub async fn request_join(
 ///
 /// # Errors
 /// A refusal, which must end the process: this node was removed, or its id belongs to another node. A refusal
-/// by another cluster counts only if `is_lost` is true for its address.
+/// by another cluster counts only if `is_wrong_cluster_fatal` is true for its address.
 pub async fn announce(
     request: JoinRequest,
     tls: &PeerTls,
     mut addresses: impl FnMut() -> Vec<String>,
-    is_lost: impl Fn(&str) -> bool,
+    is_wrong_cluster_fatal: impl Fn(&str) -> bool,
 ) -> Result<Admitted, JoinError> {
     let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
     loop {
@@ -130,7 +130,7 @@ pub async fn announce(
             match request_join(client.clone(), request.clone()).await {
                 Ok(admitted) => return Ok(admitted),
                 Err(JoinError::Refused { reason, is_removed }) => {
-                    if belongs_to_cluster(client, &request.cluster_id).await || is_lost(&address) {
+                    if belongs_to_cluster(client, &request.cluster_id).await || is_wrong_cluster_fatal(&address) {
                         return Err(JoinError::Refused { reason, is_removed });
                     }
                     tracing::debug!(address, reason, "another cluster answers there now");
@@ -144,8 +144,8 @@ pub async fn announce(
     }
 }
 
-/// Whether a node without a vote is about to get the vote of an unreachable voter, and the loss of one more
-/// voter would end the quorum. Until then it must not count as the replacement of another machine.
+/// Whether the cluster urgently needs node `own` as a voter: it has no vote yet, some voter is unreachable, and losing
+/// one more would end the quorum. While this is true, the node must not count as having replaced another machine.
 pub fn is_awaited_as_voter(own: NodeId, raft: &RaftStatus, live: &LivePeers) -> bool {
     let is_reachable =
         |voter: &NodeId| live.contains_key(voter) || (raft.has_quorum && raft.leader == Some(*voter));

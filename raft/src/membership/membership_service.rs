@@ -58,8 +58,8 @@ struct MemberParts {
 }
 
 impl MembershipService {
-    /// Creates the service for a node that may not belong to a cluster yet. `joining_cluster` is the cluster id stored in the
-    /// log, `expect` is `--bootstrap-expect`, and `own_address` is the address that peers should dial.
+    /// Creates the service for a node that may not belong to a cluster yet. `joining_cluster` is the cluster id stored
+    /// in the Raft log, `expect` is `--bootstrap-expect`, and `own_address` is the address that peers should dial.
     pub fn new(
         identity: IdentityStore,
         joining_cluster: Option<ClusterId>,
@@ -77,6 +77,7 @@ impl MembershipService {
         Self { inner: Arc::new(inner) }
     }
 
+    /// Another cluster that has recently sent gossip to this node, mistaking it for a member.
     pub(crate) fn other_cluster(&self) -> Option<ClusterId> {
         let (cluster, at) = (*self.inner.foreign_gossip.lock())?;
         (at.elapsed() < shortened(FOREIGN_GOSSIP_REMEMBERED)).then_some(cluster)
@@ -118,7 +119,7 @@ impl MembershipService {
     }
 }
 
-fn text(cluster_id: Option<ClusterId>) -> String {
+fn id_or_empty(cluster_id: Option<ClusterId>) -> String {
     cluster_id.map(|id| id.to_string()).unwrap_or_default()
 }
 
@@ -129,7 +130,7 @@ impl Membership for MembershipService {
         Ok(Response::new(ProbeResponse {
             node_uuid: identity.node_uuid.to_string(),
             peer_address: self.inner.own_address.clone(),
-            cluster_id: text(self.cluster()),
+            cluster_id: id_or_empty(self.cluster()),
             bootstrap_expect: self.inner.expect.unwrap_or(0),
             node_id: identity.node_id.map_or(0, NodeId::get),
             candidacy: identity.candidacy,
@@ -159,7 +160,7 @@ impl Membership for MembershipService {
         Ok(Response::new(GrantResponse {
             granted: granted.is_ok(),
             granted_to: identity.granted.map(|held| held.node_uuid.to_string()).unwrap_or_default(),
-            cluster_id: text(self.cluster()),
+            cluster_id: id_or_empty(self.cluster()),
             node_uuid: identity.node_uuid.to_string(),
             reason: granted.err().unwrap_or_default(),
         }))

@@ -1,6 +1,6 @@
 //! Decides which nodes vote. Only one actor, on the leader, changes Raft's membership.
 //!
-//! [`plan`] is pure and chooses the next change. The actor gathers its input, carries out one change, and
+//! [`plan`] does no I/O, and chooses the next change. The actor gathers its input, carries out one change, and
 //! begins again. Every change is conditional on the membership for which it was planned, so that the changes
 //! of two leaders cannot interleave.
 
@@ -145,11 +145,11 @@ struct Autopilot<SM: RaftStateMachine<TypeConfig>> {
     raft: Raft<TypeConfig, SM>,
     consensus: Consensus,
     monitor: Arc<HealthMonitor>,
-    /// Knows the nodes whose disk is an older copy.
+    /// Tells which nodes have a *stale disk*: one that lacks entries which the node had acknowledged.
     acknowledged: Acknowledgements,
     config: AutopilotConfig,
-    /// Time at which each node was last healthy while this node leads. A new leader gives every node its full
-    /// time again.
+    /// Time at which each node was last healthy while this node leads. A new leader starts counting
+    /// `dead_after` from zero.
     healthy_at: BTreeMap<NodeId, Instant>,
     /// Counted on every node, so that the next leader knows the absences too.
     absences: Absences,
@@ -286,6 +286,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
     ) -> Result<(), String> {
         match change {
             VoterChange::FinishJoint => {
+                // An empty change makes openraft leave the joint configuration.
                 self.change(ChangeMembers::AddVoterIds(BTreeSet::new()), metrics).await
             }
             VoterChange::AddLearner(node) => {
@@ -303,6 +304,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
             }
             VoterChange::TransferLeadership(node) => self.transfer(*node).await,
             VoterChange::Forget(node) => {
+                // A stamp records that the member has handed over its inference log.
                 let rows = match applied.state.members.handovers.stamp(*node) {
                     Some(_) => LoggedRows::Kept,
                     None => LoggedRows::lost_with(&applied.state, &self.consensus.core().peers, *node),
@@ -326,7 +328,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Autopilot<SM> {
         let retain_as_learners = true;
         let changed = self.raft.change_membership_if(change, retain_as_learners, [unchanged]).await;
         let index = changed.map_err(|error| error.to_string())?.log_id.index;
-        // The next round plans from the metrics, which follow a moment later.
+        // Wait until the metrics show the change, because the next round plans from them.
         let applied = self.raft.wait(None).applied_index_at_least(Some(index), "membership").await;
         applied.map_err(|error| error.to_string())?;
         Ok(())

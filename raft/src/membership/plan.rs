@@ -1,4 +1,4 @@
-//! Plans the next change of the voters, as a function of what the leader sees. Pure.
+//! Plans the next change of the voters, as a function of what the leader sees. Does no I/O.
 //!
 //! There is one change at a time. It removes at most one voter, and leaves neither the old nor the new voters
 //! without a living majority. The aim is an odd number of voters: an even number needs a larger majority and
@@ -29,7 +29,7 @@ pub struct MembershipView {
     pub settled: bool,
     /// Nodes that have answered Raft recently. This node need not be among them.
     pub reached: BTreeSet<NodeId>,
-    /// Nodes with a stale disk. They count as unresponsive.
+    /// Nodes whose disk has lost entries that they had acknowledged. They count as unresponsive.
     pub stale_nodes: BTreeSet<NodeId>,
     /// Nodes whose log is nearly as long as the leader's.
     pub caught_up: BTreeSet<NodeId>,
@@ -76,7 +76,7 @@ pub enum VoterChange {
 
 /// Returns the next change, if one is due and safe.
 pub fn plan(view: &MembershipView) -> Option<VoterChange> {
-    // An unhealthy leader may be unable to settle anything.
+    // This does not wait for `settled`, because an unhealthy leader may be unable to commit anything.
     if let Some(change) = replace_unhealthy_leader(view) {
         return Some(change);
     }
@@ -105,7 +105,7 @@ pub fn may_stop(view: &MembershipView, next: Option<&VoterChange>) -> BTreeSet<N
         let could_vote = view.is_healthy(*node) && view.caught_up.contains(node);
         view.may_vote(*node) && !could_vote && !view.is_surely_unhealthy(*node)
     };
-    let is_done = view.voter_sets.len() == 1
+    let are_voters_final = view.voter_sets.len() == 1
         && !view.members.keys().any(is_unknown)
         && !matches!(
             next,
@@ -116,8 +116,8 @@ pub fn may_stop(view: &MembershipView, next: Option<&VoterChange>) -> BTreeSet<N
                     | VoterChange::DropLearner(_)
             )
         );
-    let is_free = |node: &&NodeId| is_done || (!view.votes(**node) && **node != view.this_node);
-    view.stopping.iter().filter(|node| view.settled && is_free(node)).copied().collect()
+    let is_unneeded = |node: &&NodeId| are_voters_final || (!view.votes(**node) && **node != view.this_node);
+    view.stopping.iter().filter(|node| view.settled && is_unneeded(node)).copied().collect()
 }
 
 /// Hands over only if the successor can win without this node, whose vote may not arrive or not be synced.
@@ -145,7 +145,7 @@ fn add_learner(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<Voter
     view.members.keys().find(unknown).copied().map(VoterChange::AddLearner)
 }
 
-/// Removes one voter that has left the cluster, has forgotten its votes, is dead or must not vote.
+/// Removes one voter that has left the cluster, has a stale disk, is dead or must not vote.
 fn replace_voter(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<VoterChange> {
     let others = || voters.iter().filter(|node| **node != view.this_node);
     let spare = view.candidates().next();
@@ -185,7 +185,7 @@ fn protect_majority(view: &MembershipView, voters: &BTreeSet<NodeId>) -> Option<
     if !is_at_risk || !can_be_saved || (spare.is_none() && voters.len() <= VOTERS_MIN) {
         return None;
     }
-    // A leader gives up its own vote only if it is the only voter. Otherwise its successor takes it.
+    // A leader gives up its own vote only if it is the only voter. Otherwise the next leader demotes it.
     let may_go = |node: &&NodeId| !view.stays(**node) && (**node != view.this_node || voters.len() == 1);
     let going = voters.iter().filter(may_go).min_by_key(|node| view.is_reached(**node))?;
     view.set_voters_if_safe(voters, replaced(voters, *going, spare))

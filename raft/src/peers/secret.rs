@@ -16,7 +16,7 @@ const PREFIX: &str = "flock-";
 const SECRET_BYTES: usize = 32;
 /// Length of the checksum after the secret, which distinguishes a mistyped text from another secret.
 const CHECK_BYTES: usize = 4;
-/// The bytes of a P-256 key in PKCS #8 before the key itself. Browsers support no newer curve.
+/// The bytes of a P-256 key in PKCS #8 before the key itself. P-256 is used because browsers support no newer curve.
 const KEY_PREFIX: [u8; 35] = [
     0x30, 0x41, 0x02, 0x01, 0x00, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06,
     0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x04, 0x27, 0x30, 0x25, 0x02, 0x01, 0x01, 0x04,
@@ -48,7 +48,8 @@ impl ClusterSecret {
         Self(rand::random())
     }
 
-    /// Reads the secrets of a file, one on each line. The first one certifies, and all are trusted.
+    /// Reads the secrets of a file, one on each line. The first is used to sign this node's certificates, and
+    /// certificates from any of them are trusted.
     pub fn read_all(text: &str) -> Result<Vec<Self>, InvalidSecret> {
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         let secrets: Vec<Self> = lines.map(str::parse).collect::<Result<_, _>>()?;
@@ -62,14 +63,14 @@ impl ClusterSecret {
         mac.map_or([0; 32], |mac| mac.finalize().into_bytes().into())
     }
 
-    fn check(&self) -> [u8; CHECK_BYTES] {
+    fn checksum(&self) -> [u8; CHECK_BYTES] {
         crc32c::crc32c(&self.0).to_be_bytes()
     }
 }
 
 impl fmt::Display for ClusterSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{PREFIX}{}{}", hex::encode(self.0), hex::encode(self.check()))
+        write!(f, "{PREFIX}{}{}", hex::encode(self.0), hex::encode(self.checksum()))
     }
 }
 
@@ -85,9 +86,9 @@ impl FromStr for ClusterSecret {
     fn from_str(text: &str) -> Result<Self, InvalidSecret> {
         let digits = text.strip_prefix(PREFIX).ok_or(InvalidSecret::Other)?;
         let bytes = hex::decode(digits).map_err(|_| InvalidSecret::Damaged)?;
-        let (secret, check) = bytes.split_at_checked(SECRET_BYTES).ok_or(InvalidSecret::Damaged)?;
+        let (secret, checksum) = bytes.split_at_checked(SECRET_BYTES).ok_or(InvalidSecret::Damaged)?;
         let secret = Self(secret.try_into().map_err(|_| InvalidSecret::Damaged)?);
-        if secret.check() == check { Ok(secret) } else { Err(InvalidSecret::Damaged) }
+        if secret.checksum() == checksum { Ok(secret) } else { Err(InvalidSecret::Damaged) }
     }
 }
 

@@ -85,7 +85,7 @@ impl PeerTls {
         }
     }
 
-    /// Accepts a connection that begins like TLS.
+    /// Accepts a connection whose first bytes look like a TLS handshake.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<PeerStream> {
         let Some(inner) = &self.0 else { return Ok(PeerStream::Open(stream)) };
         let stream = TlsAcceptor::from(inner.keys().server).accept(stream).await?;

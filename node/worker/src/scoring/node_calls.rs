@@ -27,8 +27,8 @@ use tonic::{Code, Status};
 const REQUESTS_BYTES: usize = 64 << 10;
 /// Maximum protobuf overhead of a request or a key in a call: its field number and its length.
 const FIELD_BYTES: usize = 8;
-/// If the node returns only refusals for this long, the messages are given back and read again. A run has no
-/// limit here: the node ends it, and keepalive finds a node that is gone.
+/// If the node returns only refusals for this long, the messages are given back and read again. A call in progress
+/// has no timeout here: the node limits the model's run time, and keepalive detects a node that is gone.
 const REFUSED_FOR_MAX: Duration = Duration::from_secs(20);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
@@ -38,7 +38,7 @@ pub(super) type MessageResult = Result<ModelInferResponse, String>;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum CallError {
-    /// The node may have answered some of the messages, so none of their group may be counted.
+    /// The node may have answered some of the messages, so the whole batch must be left out of its request counts.
     #[error("{0}")]
     Broken(String),
     /// The node refuses the caller, or has kept refusing some of the messages.
@@ -113,7 +113,8 @@ where
     }
 }
 
-/// A response, or the reason for a refusal after which the message is sent again.
+/// The outcome of sending a message once. `Ok` is final, even if it holds an error. `Err` is the reason for a temporary
+/// refusal, after which the message is sent again.
 type Attempt = Result<MessageResult, String>;
 
 fn attempt_from_response(answer: ModelStreamInferResponse) -> Attempt {
@@ -183,13 +184,17 @@ async fn infer(
     mut requests: Vec<ModelInferRequest>,
 ) -> Result<Vec<Attempt>, CallError> {
     if let Some(mut large) = requests.pop_if(|last| last.encoded_len() + FIELD_BYTES > CALL_BYTES_MAX) {
-        // Only the service for messages knows that a message is not ranked.
+        // A request this large is alone in `requests`. Unlike `InferAll`, `ModelInfer` must be told not to rank rows.
         large.parameters.insert(RANK.to_owned(), ParameterChoice::BoolParam(false).into());
         let client = GrpcInferenceServiceClient::new(connection.clone());
         return Ok(vec![
             match client.max_decoding_message_size(MESSAGE_BYTES_MAX).model_infer(large).await {
                 Ok(answer) => Ok(Ok(answer.into_inner())),
-                Err(status) => attempt_from_status(&status, false, true)?,
+                Err(status) => {
+                    let has_answers = false;
+                    let is_single_message = true;
+                    attempt_from_status(&status, has_answers, is_single_message)?
+                }
             },
         ]);
     }
@@ -216,7 +221,7 @@ fn client(connection: &Channel) -> MessagesClient<Channel> {
 /// The final result of some rows of a call.
 pub(super) struct RowResults {
     pub rows: Vec<usize>,
-    /// A response has one row for each.
+    /// If this is a response, it has one row for each element of `rows`.
     pub result: MessageResult,
     /// The prediction ids. This list and `defaults` are empty, or have a string for each row.
     pub decisions: Vec<String>,
@@ -307,11 +312,12 @@ impl RowResults {
 /// The bytes that the rows of an `InferRows` call may take, if the rest of its request is like `one`.
 pub(super) fn capacity_for_rows(one: &ModelInferRequest) -> usize {
     let contents: usize = one.raw_input_contents.iter().map(|raw| raw.len()).sum();
-    // Lengths take more digits, and any input may get the parameter for missing strings.
+    // The margin of 48 bytes covers longer length prefixes, and the parameter that lists an input's missing strings.
     CALL_BYTES_MAX.saturating_sub(one.encoded_len() - contents + 48 * (one.inputs.len() + 1) + FIELD_BYTES)
 }
 
-/// Divides consecutive messages of these sizes among calls. Returns the number in each. One that exceeds `capacity` is alone.
+/// Divides consecutive messages of these sizes among calls. Returns the number of messages in each call.
+/// A message that exceeds `capacity` gets a call of its own.
 pub(super) fn calls(sizes: impl Iterator<Item = usize>, capacity: usize) -> Vec<usize> {
     let mut calls = Vec::new();
     let mut bytes_left = 0;

@@ -34,7 +34,8 @@ struct NodeProxy {
     remote: String,
 }
 
-/// Returns the runtime for the remote version in `folder`, if its service may get such work. Blocking.
+/// Returns an engine context that sends the calls of the remote version in `folder` through a node. Fails if the node
+/// does not permit these calls. Blocks the thread.
 pub(crate) fn prepare(
     runtime: EngineContext,
     access: RemoteAccess,
@@ -129,7 +130,7 @@ impl RemoteService for NodeProxy {
     }
 }
 
-/// Sessions run on threads of their own, and not all processes have a runtime.
+/// The Tokio runtime for calls to the node. Models run on plain threads, and the process may have no other runtime.
 fn io_runtime() -> Result<&'static Runtime, Status> {
     static RUNTIME: OnceLock<std::io::Result<Runtime>> = OnceLock::new();
     let runtime = RUNTIME.get_or_init(|| Builder::new_multi_thread().worker_threads(1).enable_all().build());

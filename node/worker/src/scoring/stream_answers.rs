@@ -29,7 +29,7 @@ const HEADERS: [(&str, &str); 4] = [
 
 /// The format of an output message.
 pub(super) enum MessageFormat {
-    /// The fields of the message, with the response.
+    /// A row with the model's outputs and these fields, which are copied from the input message.
     Row(KeptFields),
     /// The output tensors, for a row that a schema describes.
     Decoded,
@@ -57,6 +57,7 @@ pub(super) fn write(
                 None
             }
             Ok((MessageFormat::Decoded, mut answer)) => {
+                // Drop the outputs that the model's sample did not produce, since the schema has no fields for them.
                 while let Some(at) =
                     answer.outputs.iter().position(|it| it.parameters.contains_key(EXTRA_PARAMETER))
                 {
@@ -66,8 +67,8 @@ pub(super) fn write(
                 }
                 Some(as_outputs(answer))
             }
-            Ok((MessageFormat::Protocol, answer)) => Some(in_protocol(&answer)),
-            Ok((MessageFormat::Tensors, answer)) => Some(in_tensors(&answer)),
+            Ok((MessageFormat::Protocol, answer)) => Some(protocol_message(&answer)),
+            Ok((MessageFormat::Tensors, answer)) => Some(raw_tensors_message(&answer)),
             Err(reason) => Some(OutgoingMessage::Refused(reason)),
         };
     // Rows are collected and written together. `None` keeps the position of each among the other messages.
@@ -131,14 +132,14 @@ fn as_outputs(response: ModelInferResponse) -> OutgoingMessage {
     }
 }
 
-fn in_protocol(answer: &ModelInferResponse) -> OutgoingMessage {
+fn protocol_message(answer: &ModelInferResponse) -> OutgoingMessage {
     let value = encode(answer, &[], &OutputEncoding::default())
         .map(|encoded| encoded.body)
         .map_err(|error| error.to_string());
     outgoing(value, headers(answer))
 }
 
-fn in_tensors(answer: &ModelInferResponse) -> OutgoingMessage {
+fn raw_tensors_message(answer: &ModelInferResponse) -> OutgoingMessage {
     let output = answer.outputs.iter().zip(&answer.raw_output_contents).map(|(output, raw)| {
         json!({ "name": output.name, "datatype": output.datatype, "shape": output.shape, "bytes": raw.len() })
     });

@@ -83,7 +83,7 @@ impl ModelLocation {
     }
 }
 
-/// Blocks on `runtime`, which other threads drive.
+/// Scores batches of messages. Its methods block on `runtime`, so other threads must drive that runtime.
 pub struct StreamScorer {
     pub runtime: Handle,
     pub model: ModelLocation,
@@ -93,7 +93,7 @@ pub struct StreamScorer {
     pub row_path: Option<String>,
     /// Request parameters for the messages that do not have their own.
     pub parameters: HashMap<String, InferParameter>,
-    /// Set once a message with a schema has got an extra output.
+    /// Set once an output has been dropped because the schema of the output topic has no field for it.
     pub has_left_out_fields: AtomicBool,
 }
 
@@ -208,7 +208,7 @@ impl StreamScorer {
             let parts: Vec<_> = parts.collect();
             let mut answers = Vec::with_capacity(incoming.len());
             for part in parts {
-                // The caller finds the message at fault.
+                // A panic is passed on to the caller, which finds the message that caused it.
                 answers.extend(part.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
             }
             Ok(answers)
@@ -277,7 +277,7 @@ impl StreamScorer {
         Ok(results.into_iter().map(|result| result.unwrap_or_else(not_scored)).collect())
     }
 
-    /// `None` if the message has become a row of one of the reader's tables.
+    /// Decodes a message into a request. Returns `None` if it was added to one of the reader's tables instead.
     fn read(
         &self,
         reader: &mut MessageReader<'_>,
@@ -317,7 +317,7 @@ impl StreamScorer {
         let default_key = key_in(&self.parameters);
         let key = |index: &usize| incoming[*index].key.map_or_else(|| default_key.to_owned(), routing_key);
         let keys = Vec::from_iter(table.indexes.iter().map(key));
-        // A table marks a missing string with more bytes than its position takes.
+        // This is an upper bound: a missing string takes more bytes in the table than in the request.
         let size = |row: usize| table.bytes(row) + keys[row].len();
         let capacity = capacity_for_rows(&request(0..1));
         let mut too_large = Vec::new();
@@ -369,7 +369,7 @@ async fn score_singles(
     let size = |at: &usize| {
         let ModelInferRequest { inputs, raw_input_contents, parameters, .. } = &requests[*at];
         let contents: usize = raw_input_contents.iter().map(Bytes::len).sum();
-        // The position of a missing string takes at most twice as much as the string.
+        // A parameter lists the positions of missing strings. It takes at most twice the bytes of the contents.
         let has_gaps = inputs.iter().any(|input| input.parameters.contains_key(MISSING_PARAMETER));
         contents * if has_gaps { 3 } else { 1 } + key_in(parameters).len()
     };

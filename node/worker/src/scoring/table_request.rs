@@ -99,9 +99,9 @@ pub(crate) fn columns(
     tensors.iter().map(column).collect()
 }
 
-/// Marks the first missing value or fraction of the inputs whose type has none, as plain JSON does, so that a
-/// version which refuses it can name the row. A missing value in an optional input is marked too, because NaN
-/// would replace its default.
+/// If an input has a missing value or a fraction that its declared type cannot hold, adds a parameter with the first
+/// such row, as is done for plain JSON requests. A version that refuses the value can then name the row. A missing
+/// value in an optional input is marked too, because the NaN would otherwise be used instead of the default.
 fn mark_unusual_values<'a>(
     request: &mut ModelInferRequest,
     spec_of: impl Fn(&str) -> Option<&'a ColumnSpec>,
@@ -133,7 +133,7 @@ fn mark_unusual_values<'a>(
     }
 }
 
-/// Leaves model and version empty.
+/// Builds a request with `tensors` as its inputs. The model name and version are left empty.
 pub fn request(tensors: Vec<Tensor>) -> ModelInferRequest {
     let mut request = ModelInferRequest::default();
     for tensor in tensors {
@@ -159,6 +159,7 @@ pub(crate) fn outputs(answer: ModelInferResponse) -> Result<Vec<Tensor>, String>
     let outputs = answer.outputs.into_iter().zip(answer.raw_output_contents);
     let outputs = outputs.filter(|(output, _)| !output.parameters.contains_key(KEPT_PARAMETER));
     let outputs = outputs.flat_map(|(output, raw)| {
+        // An output with this parameter is returned twice: as a plain list, and with a column for each class.
         let as_list = output
             .parameters
             .contains_key(KEEP_LIST_PARAMETER)

@@ -90,7 +90,7 @@ impl ClassSegments {
             match kept.last().filter(|before| before.contains(&segment)) {
                 None => kept.push(segment),
                 Some(before) if before.path() == segment.path() => {}
-                // A crash has interrupted an import or a merge.
+                // This segment is redundant. A crash interrupted the import or merge that would have deleted it.
                 Some(_) => remove(&segment)?,
             }
         }
@@ -112,7 +112,7 @@ impl ClassSegments {
         self.open.as_ref().map(|open| open.extent)
     }
 
-    /// The last sealed segment that begins at or before an index. No other one of those reaches further.
+    /// The last sealed segment that begins at or before an index. Of all such segments, it also ends last.
     pub(super) fn beginning_by(&self, index: LogIndex) -> Option<&SealedSegment> {
         self.sealed[..self.sealed.partition_point(|sealed| sealed.name.first_index <= index)].last()
     }
@@ -159,8 +159,7 @@ impl ClassSegments {
 
     /// Moves a verified file into the folder of the history, and removes the segments that it contains.
     pub(super) fn adopt(&mut self, dir: &Path, staged: SealedSegment) -> io::Result<()> {
-        // New events come after the fetched ones. An open segment that begins before them must therefore end
-        // here.
+        // The open segment must come after all sealed ones, so seal it unless it begins after the end of `staged`.
         if self.open.as_ref().is_some_and(|open| open.first_index() <= staged.last.index) {
             self.seal(dir)?;
         }
@@ -196,8 +195,8 @@ impl ClassSegments {
         for oldest in &self.sealed[..self.sealed.len().saturating_sub(1)] {
             let age_micros = now.as_unix_micros().saturating_sub(oldest.last_wall_time.as_unix_micros());
             let too_old = retention.max_age.is_some_and(|max| u128::from(age_micros) > max.as_micros());
-            let too_many = retention.max_bytes.is_some_and(|max| total_bytes > max);
-            if !too_old && !too_many {
+            let is_over_size_limit = retention.max_bytes.is_some_and(|max| total_bytes > max);
+            if !too_old && !is_over_size_limit {
                 break;
             }
             outcome = remove(oldest);

@@ -1,5 +1,5 @@
 //! Ranges of log indexes whose events a node may lack. Installing a snapshot leaves such a gap, and the node then
-//! fills it from its peers. Pure.
+//! fills it from its peers. This module does no I/O.
 
 use std::fmt;
 use std::ops::Range;
@@ -103,9 +103,10 @@ impl Gaps {
         self.remove(&gap);
         self.0.push(gap);
         self.0.sort_by_key(|gap| (gap.class, gap.indexes.start));
+        // Join each gap with the next one if they touch and are of the same kind.
         self.0.dedup_by(|next, gap| {
-            let is_similar = (gap.class, gap.is_lost) == (next.class, next.is_lost);
-            let continues = is_similar && gap.indexes.end == next.indexes.start;
+            let is_same_kind = (gap.class, gap.is_lost) == (next.class, next.is_lost);
+            let continues = is_same_kind && gap.indexes.end == next.indexes.start;
             if continues {
                 gap.indexes.end = next.indexes.end;
             }

@@ -1,9 +1,9 @@
 //! Reads and writes a *segment*: one file of the event history. It is *open* for appends until it is *sealed*.
 //!
-//! Layout, format version 1, integers big-endian:
+//! Layout of format version 1. Integers are big-endian, and sizes in bytes are in parentheses:
 //!
-//! - header, 16 bytes: magic `STLSEG`, format version (2), class (1: 0 audit,
-//!   1 telemetry), three zeroes, CRC32C of these 12 bytes;
+//! - header, 16 bytes: magic `STLSEG`, format version (2), class (1), which is 0 for audit
+//!   and 1 for telemetry, three zeroes, CRC32C of these 12 bytes;
 //! - event envelopes (see [`starling_domain::codec::envelope`]), in order of index and position;
 //! - once sealed, a footer of 80 bytes: magic `STLEND`, format version (2),
 //!   first index (8), last index (8), position of the last event in its entry
@@ -255,7 +255,7 @@ pub(super) struct OpenSegment {
 pub(super) enum RecoveredSegment {
     /// The segment is not sealed, and further events can be appended.
     Open(Box<OpenSegment>),
-    /// The segment was sealed except for its file name, which it has now.
+    /// The file already had its footer. Recovery has finished sealing it by renaming it.
     Sealed(SealedSegment),
     /// The crash came before the first event was complete.
     Nothing,
@@ -438,7 +438,7 @@ impl SegmentReader {
         }
         match self.read_frame()? {
             Ok(id_and_time) => Ok(Some(id_and_time)),
-            // The file is not torn but newer. Truncating it would destroy events that another binary wrote.
+            // The frame has a newer format. Truncating the file would destroy events that a newer release wrote.
             Err(error @ EnvelopeError::Version(newer)) if newer > 1 => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("history segment {}: {error}", self.path.display()),

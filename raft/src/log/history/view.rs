@@ -17,7 +17,7 @@ use starling_domain::{LogIndex, WallTime};
 
 /// A page ends early once it holds about this many encoded bytes.
 const PAGE_BYTES: usize = 8 << 20;
-/// Number of views that a read takes if files keep disappearing.
+/// Maximum number of attempts at a read, each with a new view, if segment files are deleted during it.
 const VIEWS_MAX: usize = 4;
 
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +39,7 @@ impl From<HistoryError> for io::Error {
     }
 }
 
-/// Repeats a read that takes its own view, if one of the view's files has gone.
+/// Runs `read`, which must take a new view on each call, and repeats it if a file of that view has been deleted.
 pub(crate) fn with_new_views<T>(read: impl Fn() -> Result<T, HistoryError>) -> Result<T, HistoryError> {
     for _ in 1..VIEWS_MAX {
         match read() {
@@ -216,6 +216,7 @@ impl ClassView {
         let start = within.start.get();
         let end = within.end.get();
         let gaps = self.gaps.within(&(start..end));
+        // The search cannot pass an open gap, so it covers only the indexes after the last one.
         let after_gap = match gaps.open().iter().next_back() {
             Some(gap) if gap.indexes.end == end => return Err(HistoryError::Incomplete(gap.clone())),
             gap => gap.map(|gap| LogIndex::new(gap.indexes.end)),
@@ -242,7 +243,7 @@ impl ClassView {
         let mut entries: VecDeque<(Vec<HistoryRecord>, usize)> = VecDeque::new();
         let mut events = 0;
         let mut bytes = 0;
-        let mut is_cut = false;
+        let mut has_dropped_entries = false;
         while let Some(id) = reader.next()?.filter(|id| id.index < within.end) {
             if id.index < within.start {
                 continue;
@@ -270,11 +271,11 @@ impl ClassView {
                 let (oldest, oldest_bytes) = entries.pop_front().unwrap_or_default();
                 events -= oldest.len();
                 bytes -= oldest_bytes;
-                is_cut = true;
+                has_dropped_entries = true;
             }
         }
         let next = match entries.front() {
-            Some((oldest, _)) if is_cut => Some(oldest[0].log_index),
+            Some((oldest, _)) if has_dropped_entries => Some(oldest[0].log_index),
             _ => Some(segment.first).filter(|first| count > 1 && *first > within.start),
         };
         let records = entries.into_iter().rev().flat_map(|(entry, _)| entry.into_iter().rev());

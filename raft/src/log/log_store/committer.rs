@@ -1,4 +1,4 @@
-//! The thread that owns the log's disk.
+//! The thread that writes the Raft log to disk.
 //!
 //! The thread takes all queued operations, writes them as one group, syncs once, updates the high-water record (which
 //! stores how much of the log was acknowledged), and only then calls back, in order. It never retries after an error:
@@ -32,7 +32,7 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 const GROUP_OPERATIONS_MAX: usize = 4096;
 /// Number of keys after which a purge or truncation begins a new batch.
 pub(super) const REMOVALS_PER_BATCH_MAX: usize = 1000;
-/// Longest time that a commit mark waits to be written together with another operation.
+/// Longest time that a commit mark (the id of the last committed entry) waits to be written with another operation.
 const COMMITTED_DELAY_MAX: Duration = Duration::from_millis(50);
 
 /// Channel for the result, which is sent once the operation is durable.
@@ -51,7 +51,7 @@ pub(super) enum LogOperation {
     SaveCommitted { committed: Option<RaftLogId> },
     /// Removes the entries from `from` on. `keep` is the id of the last entry that stays.
     Truncate { from: u64, keep: Option<RaftLogId>, done: Completion },
-    /// Writes the purge mark. The entries are removed later, in small steps.
+    /// Writes the purge mark, the id of the last purged entry. The entries are removed later, in small steps.
     Purge { upto: RaftLogId },
     /// Writes the last commit mark and releases the disk.
     Close { done: Completion },
@@ -118,7 +118,7 @@ impl SharedLog {
     }
 }
 
-/// Increments the generation and writes the record to the slot whose turn it is.
+/// Increments the generation of the high-water record and writes it. Successive writes alternate between two slots.
 pub(super) fn write_high_water(disk: &mut impl Disk, high_water: &mut HighWater) -> io::Result<()> {
     high_water.generation += 1;
     disk.write_high_water(high_water.slot(), &high_water.encode())
@@ -298,7 +298,7 @@ impl<D: Disk> Committer<D> {
             writer.put(Meta::Committed, encode_log_id(Meta::Committed, &committed));
         }
         self.write_and_sync(writer.into_batches())?;
-        self.inject_refusal(appends)?;
+        self.fail_if_test_limit_exceeded(appends)?;
         if next_high_water != self.high_water {
             self.high_water = next_high_water;
             write_high_water(&mut self.disk, &mut self.high_water)?;
@@ -409,7 +409,7 @@ impl<D: Disk> Committer<D> {
         Ok(())
     }
 
-    fn inject_refusal(&self, appends: u64) -> io::Result<()> {
+    fn fail_if_test_limit_exceeded(&self, appends: u64) -> io::Result<()> {
         let acknowledged = self.shared_log.counters.appends.load(Ordering::Relaxed);
         match self.fail_after_appends {
             Some(allowed) if acknowledged + appends > allowed => {

@@ -1,4 +1,4 @@
-//! The byte format of the log on disk: keys, votes, log ids and entries.
+//! The byte format of the Raft log on disk: keys, votes, log ids and entries.
 //!
 //! Every field is written separately, big-endian, so that neither a library update nor a reordered struct can
 //! change the stored bytes. Every value carries a version byte and a CRC32C. Golden tests fix the bytes.
@@ -107,7 +107,7 @@ pub(super) fn parse_log_key(key: &[u8]) -> Result<(u64, u16), FormatError> {
     let mut reader = ByteReader::new("a log key", key);
     let prefix = reader.u8()?;
     if prefix != LOG_PREFIX {
-        return Err(misplaced("a log key", prefix.into(), LOG_PREFIX.into()));
+        return Err(unexpected_value("a log key", prefix.into(), LOG_PREFIX.into()));
     }
     let parsed = (reader.u64()?, reader.u16()?);
     reader.end()?;
@@ -232,10 +232,10 @@ pub(super) fn decode_chunk(key: &[u8], value: &[u8]) -> Result<Chunk, FormatErro
     let bytes = reader.take(len.into())?.to_vec();
     reader.end()?;
     if index != key_index {
-        return Err(misplaced("a chunk's index", index, key_index));
+        return Err(unexpected_value("a chunk's index", index, key_index));
     }
     if chunk != key_chunk {
-        return Err(misplaced("a chunk's number", chunk.into(), key_chunk.into()));
+        return Err(unexpected_value("a chunk's number", chunk.into(), key_chunk.into()));
     }
     Ok(Chunk { log_id: LogId::new(LeaderId { term, node_id }, index), entry_len, chunk_count, chunk, bytes })
 }
@@ -246,12 +246,12 @@ pub(super) fn join_chunks(chunks: &[Chunk]) -> Result<LogEntry, FormatError> {
         return Err(FormatError::TooShort { what: "an entry" });
     };
     if chunks.len() != usize::from(first.chunk_count) {
-        return Err(misplaced("the number of chunks", chunks.len() as u64, first.chunk_count.into()));
+        return Err(unexpected_value("the number of chunks", chunks.len() as u64, first.chunk_count.into()));
     }
     let mut body = Vec::with_capacity(chunks.iter().map(|chunk| chunk.bytes.len()).sum());
     for (position, chunk) in chunks.iter().enumerate() {
         if usize::from(chunk.chunk) != position {
-            return Err(misplaced("the order of chunks", chunk.chunk.into(), position as u64));
+            return Err(unexpected_value("the order of chunks", chunk.chunk.into(), position as u64));
         }
         let same_entry = chunk.log_id == first.log_id
             && chunk.entry_len == first.entry_len
@@ -262,7 +262,7 @@ pub(super) fn join_chunks(chunks: &[Chunk]) -> Result<LogEntry, FormatError> {
         body.extend_from_slice(&chunk.bytes);
     }
     if body.len() as u64 != u64::from(first.entry_len) {
-        return Err(misplaced("the length of an entry", body.len() as u64, first.entry_len.into()));
+        return Err(unexpected_value("the length of an entry", body.len() as u64, first.entry_len.into()));
     }
     Ok(Entry { log_id: first.log_id, payload: decode_payload(body)? })
 }
@@ -298,7 +298,7 @@ fn decode_payload(body: Vec<u8>) -> Result<EntryPayloadOf<TypeConfig>, FormatErr
             reader.end()?;
             Ok(EntryPayload::Membership(membership))
         }
-        other => Err(misplaced("the kind of a payload", other.into(), PAYLOAD_MEMBERSHIP.into())),
+        other => Err(unexpected_value("the kind of a payload", other.into(), PAYLOAD_MEMBERSHIP.into())),
     }
 }
 
@@ -374,12 +374,12 @@ fn open_meta<'a>(meta: Meta, what: &'static str, value: &'a [u8]) -> Result<Byte
     let mut reader = ByteReader::new(what, unseal(what, value)?);
     let kind = reader.u8()?;
     if kind != meta as u8 {
-        return Err(misplaced(what, kind.into(), meta as u64));
+        return Err(unexpected_value(what, kind.into(), meta as u64));
     }
     Ok(reader)
 }
 
-fn misplaced(what: &'static str, found: u64, expected: u64) -> FormatError {
+fn unexpected_value(what: &'static str, found: u64, expected: u64) -> FormatError {
     FormatError::Misplaced { what, found, expected }
 }
 
@@ -429,7 +429,7 @@ impl<'a> ByteReader<'a> {
         match self.u8()? {
             0 => Ok(Vote::new(term, node_id)),
             1 => Ok(Vote::new_committed(term, node_id)),
-            other => Err(misplaced("the committed flag of a vote", other.into(), 1)),
+            other => Err(unexpected_value("the committed flag of a vote", other.into(), 1)),
         }
     }
 

@@ -56,12 +56,12 @@ impl MemoryDisk {
         self.contents.lock().fail_next_high_water = true;
     }
 
-    /// Makes every read fail from now on, or work again.
+    /// While this is set, every read fails.
     pub fn set_failing_reads(&self, failing: bool) {
         self.contents.lock().failing_reads = failing;
     }
 
-    /// Makes every sync only claim success from now on, like a disk whose cache lies, or work again. The
+    /// While this is set, a sync reports success without making anything durable, like a disk with a faulty cache. The
     /// high-water record is not affected.
     pub fn set_lying_syncs(&self, lying: bool) {
         self.contents.lock().lying_syncs = lying;

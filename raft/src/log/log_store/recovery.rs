@@ -155,6 +155,7 @@ fn read_log(reader: &dyn DiskReader, cached_bytes_max: usize) -> io::Result<Foun
     let mut chunks: Vec<Chunk> = Vec::new();
     // Chunks of an entry that was never complete: its first chunk, which is written last, is missing.
     let mut headless: Vec<Vec<u8>> = Vec::new();
+    // Joins the chunks into entries, which must be consecutive. Returning `Ok(true)` continues the scan.
     reader.scan(&log_key_floor(start), &log_key_ceiling(), &mut |key, value| {
         let chunk = decode_chunk(key, value)?;
         let index = chunk.log_id.index;

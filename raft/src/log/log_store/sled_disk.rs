@@ -1,6 +1,6 @@
 //! The Raft log's storage in production: sled, and a *high-water* file that records how much was acknowledged.
 //!
-//! On Linux, sled 0.34.7 calls `sync_file_range` where a disk flush is needed. Every group is therefore
+//! On Linux, sled 0.34.7 calls `sync_file_range` where a disk flush is needed. Every group of writes is therefore
 //! followed by `fdatasync` of sled's data file, through a second descriptor. sled may panic or hang on a
 //! corrupt file, so it is opened on a separate thread with a deadline.
 
@@ -106,6 +106,7 @@ impl Disk for SledDisk {
     fn close(self) {
         let Self { tree, _database, data, .. } = self;
         drop((tree, _database));
+        // Wait until sled has released its file lock, so that the log can be opened again.
         let deadline = Instant::now() + UNLOCK_TIME_MAX;
         while let Err(error) = flock(&data, FlockOperation::NonBlockingLockExclusive) {
             if Instant::now() >= deadline {
@@ -174,7 +175,7 @@ pub(super) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "no message".to_owned())
 }
 
-/// sled takes a snapshot file that a crash left half-written for a complete but corrupt one. These snapshots
+/// If a crash leaves one of sled's own snapshot files half-written, sled reports it as corrupt. These snapshots
 /// only save time, so unfinished ones are deleted.
 fn remove_unfinished_snapshots(sled_dir: &Path) -> io::Result<()> {
     for file in fs::read_dir(sled_dir)? {

@@ -37,7 +37,7 @@ pub struct LogStats {
     /// Entries in these calls.
     pub entries: u64,
     pub batches: u64,
-    /// Disk flushes, one for each group.
+    /// Disk flushes, one for each group of operations that are written together.
     pub syncs: u64,
 }
 
@@ -87,7 +87,7 @@ impl LogStore {
         LogIndex::new(self.inner.shared_log.tail().last_log_id.map_or(0, |log_id| log_id.index))
     }
 
-    /// Sets for good which cluster this log belongs to. Durable when it returns. Cancelling the call does not
+    /// Permanently records which cluster this log belongs to, and waits for the sync. Cancelling the call does not
     /// undo it.
     pub async fn set_marker(&self, cluster_id: ClusterId) -> io::Result<()> {
         let marker = *cluster_id.uuid().as_bytes();
@@ -137,6 +137,7 @@ impl LogStore {
         self.inner.queue.send(QueuedOperation { operation, permit }).map_err(|_| closed_error())
     }
 
+    /// Waits for space in the queue. An operation without entries passes 0, and takes one unit.
     async fn space_for(&self, size_bytes: usize) -> io::Result<OwnedSemaphorePermit> {
         let units = u32::try_from(size_bytes / QUEUE_UNIT_BYTES + 1).unwrap_or(u32::MAX);
         let units = units.min(self.inner.queue_units);

@@ -1,4 +1,4 @@
-//! The log as it is known in memory: its bounds, the vote and the newest entries. An appended entry can be
+//! The Raft log as it is known in memory: its bounds, the vote and the newest entries. An appended entry can be
 //! read from here at once, before it is durable.
 
 use std::collections::VecDeque;
@@ -14,7 +14,7 @@ pub(super) struct Tail {
     /// The id of the cluster to which the log belongs.
     pub(super) marker: Option<[u8; 16]>,
     pub(super) purged: Option<RaftLogId>,
-    /// Id of the last entry, or of the purge mark if no entry follows it.
+    /// Id of the last entry, or of the last purged entry if none follows it.
     pub(super) last_log_id: Option<RaftLogId>,
     /// Indices of the entries the log contains.
     indices: Range<u64>,

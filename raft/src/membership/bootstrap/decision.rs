@@ -55,13 +55,13 @@ pub enum BootstrapStep {
         /// Addresses of its members.
         addresses: Vec<String>,
     },
-    /// Grant the own candidacy, then ask the other nodes for their grants.
+    /// Grant this node's own candidacy, then ask the other nodes for their grants.
     Request {
         candidacy: Candidacy,
         /// Addresses of the other nodes.
         addresses: Vec<String>,
     },
-    /// Give up the own candidacy in favour of a lower UUID.
+    /// Give up this node's candidacy in favour of a lower UUID.
     Renounce {
         /// The node with the lower UUID.
         in_favour_of: NodeUuid,
@@ -83,7 +83,7 @@ pub enum BootstrapStep {
 impl BootstrapConfig {
     /// Refuses settings that may not end in exactly one cluster.
     ///
-    /// If the list names at most N - 1 other nodes, a founder needs all of them. If it names N or more nodes,
+    /// If `--join` names at most N - 1 other nodes, a founder needs all of them. If it names N or more nodes,
     /// only those take part, and N must be more than half of them. Any two sets of N nodes then have a node
     /// in common.
     pub fn check(&self) -> Result<(), String> {
@@ -107,7 +107,7 @@ impl BootstrapConfig {
         Ok(())
     }
 
-    /// Whether the list names enough nodes. Nodes outside it then neither become candidates nor vote.
+    /// Whether `--join` names at least `expect` nodes. Nodes outside it then neither become candidates nor vote.
     fn only_seeds_take_part(&self, expect: u32) -> bool {
         self.seeds.len() >= expect as usize
     }
@@ -148,8 +148,8 @@ pub fn next_step(
     }
 }
 
-/// Describes what a node waits for that never founds a cluster itself, and the obstacle if no other node can
-/// found one.
+/// The reason for waiting, for a node that only joins and has found no cluster among its seeds. If no seed can found
+/// one either, the text also says what to do.
 fn no_cluster_among(identity: &Identity, settings: &BootstrapConfig, seen: &[SeedReply]) -> String {
     let waited_for = "a node that belongs to a cluster among the --join addresses";
     if seen.len() < settings.seeds.len() || seen.iter().any(|seed| seed.expect != 0) {
@@ -337,7 +337,7 @@ pub fn grant(
     }
 }
 
-/// Gives up the own candidacy. Returns false if this node has already founded or joined a cluster.
+/// Gives up this node's candidacy. Returns false if this node has already founded or joined a cluster.
 pub fn renounce(identity: &mut Identity) -> bool {
     if identity.founding.is_some() || identity.cluster_id.is_some() {
         return false;

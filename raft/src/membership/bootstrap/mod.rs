@@ -1,7 +1,7 @@
 //! The first start of a node: it contacts other nodes, and either founds a cluster or joins one.
 //!
-//! [`decision`] is pure and holds the rules. [`begin`] queries the seeds (the `--join` addresses), takes the step that
-//! follows from the rules, and repeats. A *grant* is a node's vote for a candidate to found the cluster.
+//! [`decision`] holds the rules and does no I/O. [`begin`] queries the seeds (the `--join` addresses), takes the step
+//! that follows from the rules, and repeats. A *grant* is a node's vote for a candidate to found the cluster.
 
 pub mod decision;
 #[cfg(test)]
@@ -155,7 +155,7 @@ impl<'a> Bootstrap<'a> {
         outcomes.into_iter().flatten().collect()
     }
 
-    /// Grants the candidacy itself, then asks the other nodes, all at once.
+    /// Gives this node's own grant to its candidacy, then asks all other nodes for theirs at once.
     async fn request_grants(&mut self, candidacy: Candidacy, addresses: &[String]) -> Result<(), StartError> {
         let expect = self.settings.expect.unwrap_or(0);
         let granted =
@@ -178,7 +178,7 @@ impl<'a> Bootstrap<'a> {
         Ok(())
     }
 
-    /// Returns the cluster that this node may found, if its candidacy is still valid.
+    /// Creates a cluster id and records durably that this node will found it. `None` if its candidacy has lapsed.
     async fn claim(&self) -> Result<Option<ClusterId>, StartError> {
         let cluster_id = ClusterId::new(Uuid::new_v4());
         let founds_alone = self.settings.expect.is_none();

@@ -64,9 +64,9 @@ fn address(node: usize) -> String {
 }
 
 impl World {
-    /// The list of every node names the `listed` nodes, with or without the node itself. Another `others`
-    /// nodes are started in the same way but are in no list.
-    fn new(order: &[u128], listed: usize, others: usize, expect: u32, names_itself: bool) -> Self {
+    /// Creates `listed + others` nodes. The `--join` list of each has the first `listed` nodes, but leaves out the
+    /// node itself unless `names_itself` is set. `expect` is `--bootstrap-expect`.
+    fn new(uuids: &[u128], listed: usize, others: usize, expect: u32, names_itself: bool) -> Self {
         let nodes = (0..listed + others).map(|node| Node {
             settings: BootstrapConfig {
                 seeds: (0..listed).filter(|seed| names_itself || *seed != node).map(address).collect(),
@@ -75,7 +75,7 @@ impl World {
             },
             identity: Identity {
                 format: 1,
-                node_uuid: NodeUuid::new(Uuid::from_u128(order[node])),
+                node_uuid: NodeUuid::new(Uuid::from_u128(uuids[node])),
                 cluster_id: None,
                 node_id: None,
                 boot: 1,
@@ -95,7 +95,7 @@ impl World {
         Self { nodes, expect, on_the_way: Vec::new(), founded: BTreeSet::new() }
     }
 
-    fn belongs(&self, node: usize) -> Option<ClusterId> {
+    fn cluster_of(&self, node: usize) -> Option<ClusterId> {
         let identity = &self.nodes[node].identity;
         identity.cluster_id.or(identity.founding)
     }
@@ -141,7 +141,7 @@ impl World {
                 dialled: address(seed),
                 peer_address: address(seed),
                 node_uuid: self.nodes[seed].identity.node_uuid,
-                cluster_id: self.belongs(seed),
+                cluster_id: self.cluster_of(seed),
                 expect: self.expect,
                 candidacy: self.nodes[seed].identity.candidacy,
             })
@@ -150,7 +150,7 @@ impl World {
     }
 
     fn act(&mut self, at: usize) {
-        if !self.nodes[at].running || self.belongs(at).is_some() {
+        if !self.nodes[at].running || self.cluster_of(at).is_some() {
             return;
         }
         let expect = self.expect;
@@ -238,7 +238,7 @@ fn any_action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Draws the number of nodes in the list, the number of other nodes, N, and whether each node names itself.
+/// Draws the arguments `listed`, `others`, `expect` and `names_itself` of `World::new`.
 fn any_start() -> impl Strategy<Value = (usize, usize, u32, bool)> {
     prop_oneof![
         Just((3, 0, 3, true)),
@@ -257,18 +257,18 @@ proptest! {
 
     #[test]
     fn a_raced_start_ends_in_one_cluster_whatever_is_killed_lost_or_late(
-        order in Just((1..=8_u128).collect::<Vec<_>>()).prop_shuffle(),
+        uuids in Just((1..=8_u128).collect::<Vec<_>>()).prop_shuffle(),
         (listed, others, expect, names_itself) in any_start(),
         actions in proptest::collection::vec(any_action(), 0..300),
     ) {
-        let mut world = World::new(&order, listed, others, expect, names_itself);
+        let mut world = World::new(&uuids, listed, others, expect, names_itself);
         for action in actions {
             world.take(action);
         }
         world.heal();
         prop_assert_eq!(world.founded.len(), 1, "no founder although all were there");
         for node in 0..world.nodes.len() {
-            prop_assert_eq!(world.belongs(node), world.founded.first().copied(), "node {}", node);
+            prop_assert_eq!(world.cluster_of(node), world.founded.first().copied(), "node {}", node);
         }
     }
 }
