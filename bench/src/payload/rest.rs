@@ -139,7 +139,8 @@ fn texts(mut raw: &[u8]) -> Result<Vec<Value>, String> {
     while !raw.is_empty() {
         let truncated = || "a BYTES tensor is truncated".to_owned();
         let (length, rest) = raw.split_first_chunk::<4>().ok_or_else(truncated)?;
-        let (text, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(truncated)?;
+        let (text, rest) =
+            rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(truncated)?;
         let text =
             std::str::from_utf8(text).map_err(|_| "bytes that are not UTF-8 cannot be sent as JSON")?;
         texts.push(json!(text));

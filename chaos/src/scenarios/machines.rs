@@ -56,8 +56,11 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
         }
     }
     let versions = cluster.admin()?.versions(MODEL).await?;
-    let lost: Vec<&String> =
-        writes.labels.iter().filter(|label| !versions.iter().any(|version| version.label == **label)).collect();
+    let lost: Vec<&String> = writes
+        .labels
+        .iter()
+        .filter(|label| !versions.iter().any(|version| version.label == **label))
+        .collect();
     report.check("acknowledged writes", format!("{}, lost: {lost:?}", writes.labels.len()), lost.is_empty());
     check_digests_equal(&mut cluster, &mut report).await?;
     Ok(report)

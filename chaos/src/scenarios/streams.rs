@@ -149,7 +149,8 @@ impl TestStream {
             format!("{} of {}", read_keys.len(), sent_keys.len()),
             sent_keys == read_keys,
         );
-        let mut dead_letter_ids = dead_letters?.iter().map(|(_, value)| id(value)).collect::<Result<Vec<_>>>()?;
+        let mut dead_letter_ids =
+            dead_letters?.iter().map(|(_, value)| id(value)).collect::<Result<Vec<_>>>()?;
         dead_letter_ids.sort_unstable();
         let counts = format!("{} of {}", dead_letter_ids.len(), invalid.len());
         report.check("dead letters", counts, dead_letter_ids == invalid);

@@ -188,7 +188,10 @@ mod tests {
     fn a_lost_race_is_a_refusal_with_an_epoch() {
         let lost = Status::aborted("the route of model 'm' is at epoch 31, not 17: somebody changed it");
         assert_eq!(classify_failure(&lost), (CallResult::OtherEpoch, Some(31)));
-        assert_eq!(classify_failure(&Status::aborted("another change took its place")), (CallResult::Unknown, None));
+        assert_eq!(
+            classify_failure(&Status::aborted("another change took its place")),
+            (CallResult::Unknown, None)
+        );
         assert_eq!(classify_failure(&Status::unavailable("no quorum")), (CallResult::Unknown, None));
         assert_eq!(classify_failure(&Status::failed_precondition("not ready")), (CallResult::Refused, None));
     }

@@ -198,7 +198,8 @@ pub(crate) fn encode(data_type: DataType, contents: &InferTensorContents) -> Opt
         DataType::Fp32 => contents.fp32_contents.iter().for_each(|value| raw.put_f32_le(*value)),
         DataType::Fp64 => contents.fp64_contents.iter().for_each(|value| raw.put_f64_le(*value)),
         DataType::Bytes => {
-            let (joined, _starts) = bytes_elements::join(contents.bytes_contents.iter().map(|element| &element[..]));
+            let (joined, _starts) =
+                bytes_elements::join(contents.bytes_contents.iter().map(|element| &element[..]));
             return Some(joined);
         }
         DataType::Fp16 | DataType::Bf16 => return None,

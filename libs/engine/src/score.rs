@@ -139,7 +139,8 @@ fn default_for_ranking(outputs: &[TensorSpec], classes: &[OutputClasses]) -> Res
         let is_named = is_probability(&spec.name) || !for_columns(classes, &spec.name).is_empty();
         spec.data_type.is_float() && matches!(spec.shape[..], [_, width] if width != 1) && is_named
     };
-    let is_classifier = outputs.iter().any(has_column_per_class) || classes.iter().any(|it| it.pick.is_some());
+    let is_classifier =
+        outputs.iter().any(has_column_per_class) || classes.iter().any(|it| it.pick.is_some());
     let is_single = |spec: &TensorSpec| spec.data_type.is_float() && has_one_value(spec);
     let singles =
         only_matching(outputs, classes, |spec| is_single(spec) && !(is_classifier && is_label(&spec.name)));

@@ -289,7 +289,8 @@ impl ModelSession {
                 Ok(match opened.map_err(|reason| LoadError::Code(reason.map(with_note)))? {
                     OpenedEngine::Native(session) => with_trees(session),
                     OpenedEngine::Python(session, reason) => {
-                        let note = reason.map(|reason| explain_fallback("Python", TreeError::Unsupported(reason)));
+                        let note =
+                            reason.map(|reason| explain_fallback("Python", TreeError::Unsupported(reason)));
                         let trained = session.description.trained_note();
                         let note = note.or_else(|| (!trained.is_empty()).then(|| "Python".to_owned()));
                         new_session(Engine::Python(session), note.map(|note| note + &trained))

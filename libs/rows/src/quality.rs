@@ -135,7 +135,9 @@ impl RowReceiver for ScoreCollector {
         for (row, label) in truth.as_string::<i32>().iter().enumerate() {
             let label = label.map(plain).unwrap_or_default();
             // A word such as `None` means a missing label, unless the model has a class of that name.
-            if label.is_empty() || is_missing(&label) && !is_class_name(&label) && !self.written.contains(&label) {
+            if label.is_empty()
+                || is_missing(&label) && !is_class_name(&label) && !self.written.contains(&label)
+            {
                 self.skipped_words.extend(Some(label).filter(|word| !word.is_empty()));
                 self.unlabelled += 1;
                 continue;

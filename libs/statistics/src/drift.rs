@@ -203,8 +203,10 @@ fn shares(
     let share = |counts: &BTreeMap<String, u64>, category: &String, total: f64| {
         counts.get(category).copied().unwrap_or_default() as f64 / total
     };
-    let shares: Vec<(f64, f64)> =
-        known.into_iter().map(|category| (share(reference, category, before), share(current, category, now))).collect();
+    let shares: Vec<(f64, f64)> = known
+        .into_iter()
+        .map(|category| (share(reference, category, before), share(current, category, now)))
+        .collect();
     shares.into_iter()
 }
 
@@ -224,12 +226,15 @@ fn homogeneity(
     current: &BTreeMap<String, u64>,
     divisors: Divisors,
 ) -> Result<f64, InferenceError> {
-    let count = |words: &BTreeMap<String, u64>, category: &String| words.get(category).copied().unwrap_or_default();
+    let count =
+        |words: &BTreeMap<String, u64>, category: &String| words.get(category).copied().unwrap_or_default();
     let (before, now) = divisors.apply(reference.values().sum(), current.values().sum());
     let smaller_share = before.min(now) / (before + now);
     let is_frequent = |(one, other): &(f64, f64)| (one + other) * smaller_share >= EXPECTED_MIN;
     let known: std::collections::BTreeSet<&String> = reference.keys().chain(current.keys()).collect();
-    let counts = known.into_iter().map(|category| divisors.apply(count(reference, category), count(current, category)));
+    let counts = known
+        .into_iter()
+        .map(|category| divisors.apply(count(reference, category), count(current, category)));
     let (mut frequent, rare): (Vec<_>, Vec<_>) = counts.partition(is_frequent);
     let rare = rare.iter().fold((0.0, 0.0), |sum, (one, other)| (sum.0 + one, sum.1 + other));
     frequent.extend(Some(rare).filter(is_frequent));
@@ -261,7 +266,9 @@ mod tests {
     }
 
     fn counts(counts: &[(&str, u64)]) -> ColumnValues {
-        ColumnValues::Categories(counts.iter().map(|(category, count)| ((*category).to_owned(), *count)).collect())
+        ColumnValues::Categories(
+            counts.iter().map(|(category, count)| ((*category).to_owned(), *count)).collect(),
+        )
     }
 
     #[test]

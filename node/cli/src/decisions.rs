@@ -66,7 +66,10 @@ pub async fn run(
                 let row = row(record);
                 NARROW_COLUMNS.map(|index| row[index].clone()).to_vec()
             };
-            output::print_table(&NARROW_COLUMNS.map(|index| COLUMNS[index]), records.iter().map(narrow).collect())
+            output::print_table(
+                &NARROW_COLUMNS.map(|index| COLUMNS[index]),
+                records.iter().map(narrow).collect(),
+            )
         }
         OutputFormat::Wide => output::print_table(COLUMNS, records.iter().map(row).collect()),
         OutputFormat::Json | OutputFormat::Yaml => {

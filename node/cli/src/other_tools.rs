@@ -113,7 +113,11 @@ const ROWS: &[Row] = &[
 ];
 
 /// Adds the right command to the error, if the table has one for the typed words.
-pub fn with_suggestion(mut error: Error, root_command: &Command, typed: impl Iterator<Item = String>) -> Error {
+pub fn with_suggestion(
+    mut error: Error,
+    root_command: &Command,
+    typed: impl Iterator<Item = String>,
+) -> Error {
     if !matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::InvalidValue) {
         return error;
     }

@@ -190,9 +190,12 @@ pub fn require_replaceable(path: &Path) -> Result<(), CliError> {
     // `/dev/stdout` is a link to the file that the shell has opened.
     let is_descriptor_link = fs::read_link(path).is_ok_and(|to| to.starts_with("/proc"));
     match fs::metadata(path) {
-        Ok(metadata) if is_descriptor_link || !(metadata.is_file() || metadata.is_dir()) => Err(CliError::Local(
-            format!("{}: it is a device or a pipe, and a file would replace it", path.display()),
-        )),
+        Ok(metadata) if is_descriptor_link || !(metadata.is_file() || metadata.is_dir()) => {
+            Err(CliError::Local(format!(
+                "{}: it is a device or a pipe, and a file would replace it",
+                path.display()
+            )))
+        }
         _ => Ok(()),
     }
 }

@@ -63,7 +63,9 @@ fn section(command: &Command, parent: &str) -> String {
     if let Some(notes) = command.get_after_help() {
         text += &format!("\n```text\n{notes}\n```\n");
     }
-    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
+    for subcommand in command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
     {
         text += &section(subcommand, &path);
     }
@@ -72,7 +74,8 @@ fn section(command: &Command, parent: &str) -> String {
 
 /// Returns nothing if there are no arguments.
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
-    let row = |argument| format!("| `{}` | {} |\n", name(argument).replace('|', "\\|"), description(argument));
+    let row =
+        |argument| format!("| `{}` | {} |\n", name(argument).replace('|', "\\|"), description(argument));
     let rows: String = arguments.map(row).collect();
     if rows.is_empty() { rows } else { format!("\n| Argument | Description |\n|---|---|\n{rows}") }
 }

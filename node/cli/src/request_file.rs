@@ -102,7 +102,8 @@ impl RequestFile {
 /// so the model's metadata does not list it.
 fn with_prompt_name(signature: &[TensorMetadata], document: &Value) -> Vec<TensorMetadata> {
     let has_prompt_name = |value: &Value| value.get(PROMPT_NAME).is_some();
-    let is_named = has_prompt_name(document) || document.as_array().is_some_and(|rows| rows.iter().any(has_prompt_name));
+    let is_named =
+        has_prompt_name(document) || document.as_array().is_some_and(|rows| rows.iter().any(has_prompt_name));
     let mut inputs = signature.to_vec();
     if is_named && !inputs.is_empty() && inputs.iter().all(|input| input.name != PROMPT_NAME) {
         let name = PROMPT_NAME.to_owned();

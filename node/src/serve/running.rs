@@ -83,8 +83,9 @@ pub(super) async fn run(
 
     let (health, health_service) = servers::health_service().await;
     let settings = &node.settings;
-    let port =
-        |name, versions, entry| Port::new(name, versions, entry, settings, &node.metrics, tls.certificates.clone());
+    let port = |name, versions, entry| {
+        Port::new(name, versions, entry, settings, &node.metrics, tls.certificates.clone())
+    };
     let grpc_port = port("grpc", HttpVersions::Http2, servers::grpc(&node, health_service));
     let rest_port =
         port("rest", HttpVersions::Http1OrHttp2, servers::rest(&node, starling_ui::web_ui(&node)));

@@ -57,7 +57,8 @@ const COLUMNS: [ColumnDef<RunView>; 7] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |run_view, view| {
-            let started = [&run_view.run.started, &run_view.run.at].into_iter().find_map(|time| time.parse().ok())?;
+            let started =
+                [&run_view.run.started, &run_view.run.at].into_iter().find_map(|time| time.parse().ok())?;
             Some(view.time(started))
         },
     },

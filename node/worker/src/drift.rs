@@ -44,7 +44,8 @@ pub(super) async fn for_alerts(
         other => other.map_err(|error| RowsError::Refused(error.to_string())),
     };
     let no_parts = &[];
-    let earlier = or_empty(logged.against_period(&before, &now, no_parts, &DeclaredColumns::default()).await)?;
+    let earlier =
+        or_empty(logged.against_period(&before, &now, no_parts, &DeclaredColumns::default()).await)?;
     let report = match reference {
         Some(reference) => or_empty(logged.against_reference(&reference, &now, no_parts).await)?,
         None => DriftReport::default(),

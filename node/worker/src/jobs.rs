@@ -524,8 +524,9 @@ async fn score_part(
     let unreadable_lines =
         if to.is_none() { Arc::clone(&quarantine) } else { Arc::new(Quarantine::new(None, u64::MAX)) };
     let end = to.unwrap_or(u64::MAX);
-    let open =
-        async |from: u64| Source::open_part(plan, part, from..end, &selection, Arc::clone(&unreadable_lines)).await;
+    let open = async |from: u64| {
+        Source::open_part(plan, part, from..end, &selection, Arc::clone(&unreadable_lines)).await
+    };
     let mut source = open(from).await?;
     let mut scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
     let inputs = pipeline.model.inputs();

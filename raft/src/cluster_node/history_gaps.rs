@@ -93,7 +93,9 @@ impl GapFiller {
                     lacked_by_all = lacked_by_all.shared_with(&peer_gaps);
                     peer_gaps.lost().iter().for_each(|lost| known_as_lost.insert(lost.clone()));
                 }
-                Err(error) if warns_on_failure => tracing::warn!(%peer, %error, "{gap} cannot be fetched; trying again"),
+                Err(error) if warns_on_failure => {
+                    tracing::warn!(%peer, %error, "{gap} cannot be fetched; trying again")
+                }
                 Err(error) => tracing::debug!(%peer, %error, "{gap} cannot be fetched; trying again"),
             }
         }
@@ -118,7 +120,8 @@ impl GapFiller {
             Err(FetchError::OlderRelease) => {
                 let snapshots = self.snapshots.clone();
                 let gap = gap.clone();
-                let from_snapshot = blocking(move || Ok(received_list::listing(&snapshots, peer, &gap))).await?;
+                let from_snapshot =
+                    blocking(move || Ok(received_list::listing(&snapshots, peer, &gap))).await?;
                 (from_snapshot.ok_or(FetchError::OlderRelease)?, false)
             }
             listed => (listed?, true),

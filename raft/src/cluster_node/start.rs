@@ -89,7 +89,8 @@ pub(super) async fn start(
         .add_service(storage.artifacts.server());
     let listener = config.peer_listener.try_clone().map_err(other_error)?;
     let acceptor = PeerAcceptor { forwarding: config.forwarding.clone(), tls: config.tls.clone() };
-    let server = PeerServer::start(listener, services, acceptor, own_identity.clone(), &watchdog).map_err(other_error)?;
+    let server = PeerServer::start(listener, services, acceptor, own_identity.clone(), &watchdog)
+        .map_err(other_error)?;
     on_listening();
 
     let membership = enter_cluster(&config, &storage, role).await?;
@@ -150,7 +151,8 @@ pub(super) async fn start(
         timing,
         in_flight: Semaphore::new(PROPOSALS_IN_FLIGHT_MAX),
     });
-    let health = HealthMonitor::new(consensus.clone(), &config.data_dir, config.durability).map_err(other_error)?;
+    let health =
+        HealthMonitor::new(consensus.clone(), &config.data_dir, config.durability).map_err(other_error)?;
     raft_service.begin(ServiceDeps {
         consensus: consensus.clone(),
         contact,
@@ -420,7 +422,8 @@ fn announce(
             Ok(_) | Err(JoinError::Unavailable(_)) => None,
         };
         if entry == JoinKind::Returning
-            && let Some(fatal) = refusal(join::announce(request.clone(), &tls, &addresses, is_wrong_cluster_fatal).await)
+            && let Some(fatal) =
+                refusal(join::announce(request.clone(), &tls, &addresses, is_wrong_cluster_fatal).await)
         {
             return Some(fatal);
         }

@@ -110,7 +110,8 @@ pub(crate) async fn wait_for_feature_level(
     let mut applied = core.applied.watch();
     let decided = applied.wait_for(|applied| {
         let state = &applied.state;
-        let all_members_can_read = state.members.iter().all(|member| member.max_feature_level >= command.feature_level());
+        let all_members_can_read =
+            state.members.iter().all(|member| member.max_feature_level >= command.feature_level());
         require_readable(state, command).is_ok() || !all_members_can_read
     });
     // A timeout needs no handling, because the check below uses the current state either way.

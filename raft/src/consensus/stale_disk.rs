@@ -105,7 +105,11 @@ impl StaleDiskState {
     /// Takes a call from a leader: `missing` is the last entry that this node has lost according to the
     /// leader, `last_accepted` the last entry that this node now has. If the call changes whether this node may
     /// stand for election, returns the new value.
-    pub(super) fn on_leader_call(&self, missing: Option<LogId>, last_accepted: Option<LogId>) -> Option<bool> {
+    pub(super) fn on_leader_call(
+        &self,
+        missing: Option<LogId>,
+        last_accepted: Option<LogId>,
+    ) -> Option<bool> {
         let mut may_stand = None;
         self.0.send_if_modified(|state| {
             let next = next_state(*state, missing, last_accepted);

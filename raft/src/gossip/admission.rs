@@ -82,7 +82,8 @@ impl Admission {
             return Some(packet.to_vec());
         }
         let (entries, rest) = digest(packet)?;
-        let ids_at_sender_address = entries.iter().map(|entry| &entry.id).filter(|id| id.gossip_advertise_addr == from);
+        let ids_at_sender_address =
+            entries.iter().map(|entry| &entry.id).filter(|id| id.gossip_advertise_addr == from);
         let sender = ids_at_sender_address.max_by_key(|id| id.generation_id);
         let mut remaining =
             DIGEST_BYTES_MAX.saturating_sub(self.known.values().map(|known| known.bytes).sum());

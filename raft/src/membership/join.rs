@@ -130,7 +130,9 @@ pub async fn announce(
             match request_join(client.clone(), request.clone()).await {
                 Ok(admitted) => return Ok(admitted),
                 Err(JoinError::Refused { reason, is_removed }) => {
-                    if belongs_to_cluster(client, &request.cluster_id).await || is_wrong_cluster_fatal(&address) {
+                    if belongs_to_cluster(client, &request.cluster_id).await
+                        || is_wrong_cluster_fatal(&address)
+                    {
                         return Err(JoinError::Refused { reason, is_removed });
                     }
                     tracing::debug!(address, reason, "another cluster answers there now");

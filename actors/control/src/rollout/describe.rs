@@ -156,7 +156,8 @@ fn difference(
 
 /// Once an experiment has finished, its outcome counts, whatever rewards arrive later.
 fn winner(rollout: &Rollout, plan: &RolloutPlan) -> Option<Ordinal> {
-    let winning_control = plan.arms.experiment().filter(|analysis| analysis.control_wins()).map(|_| rollout.stable());
+    let winning_control =
+        plan.arms.experiment().filter(|analysis| analysis.control_wins()).map(|_| rollout.stable());
     match (&rollout.phase, &plan.arms) {
         _ if rollout.spec.arms().is_empty() => None,
         (RolloutPhase::Finished { ending: RolloutOutcome::Promoted, .. }, _) => {

@@ -139,7 +139,8 @@ impl Finding<'_> {
         let is_worse = matches!(self.quantity, Quantity::Advantage { .. } | Quantity::Quality)
             && estimate.is_some_and(|estimate| estimate < 0.0);
         let interval_prefix = if is_worse { "difference " } else { "" };
-        let mut details = Vec::from_iter(estimate.and_then(|_| Some(format!("{interval_prefix}{}", self.interval()?))));
+        let mut details =
+            Vec::from_iter(estimate.and_then(|_| Some(format!("{interval_prefix}{}", self.interval()?))));
         details.push(format!("{bound} {}", self.format_value(judgement.threshold)));
         details.push(format!("{}{period}", self.samples(judgement.samples)));
         format!("{headline} ({})", details.join("; "))

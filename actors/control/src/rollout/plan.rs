@@ -248,7 +248,8 @@ fn roll_back_versions(
     evidence: Vec<Measure>,
 ) -> StepDecision {
     let rollout = input.rollout;
-    let is_remaining_candidate = |arm: &Arm| arm.version != rollout.stable() && !versions.contains(&arm.version);
+    let is_remaining_candidate =
+        |arm: &Arm| arm.version != rollout.stable() && !versions.contains(&arm.version);
     let step = input.step(reason.clone(), evidence);
     if input.feature_level < SECOND_FORMAT_SINCE || !rollout.arms_taking_part().any(is_remaining_candidate) {
         let what = format!("{} gets everything back: {reason}", input.label(rollout.stable()));

@@ -147,8 +147,11 @@ impl FenceInput<'_> {
     fn node_status(&self, node: NodeId, step: &PendingStep<'_>) -> NodeStatus {
         let report = self.words.get(&node);
         let has_applied = report.is_some_and(|report| report.routed_index >= step.index);
-        let obstacle =
-            if step.activates { report.and_then(|report| report.obstacles.get(&step.model.id)) } else { None };
+        let obstacle = if step.activates {
+            report.and_then(|report| report.obstacles.get(&step.model.id))
+        } else {
+            None
+        };
         if has_applied && obstacle.is_none() {
             return NodeStatus::Acknowledged;
         }

@@ -289,7 +289,9 @@ impl<'a> FillState<'a> {
                     // Without a key, the missing values of an overridable input stay.
                     wanted.retain(|wanted| wanted.sent.is_none());
                     let is_outage = false;
-                    wanted.iter().try_for_each(|wanted| self.leave_out(wanted, is_outage, || error.clone()))?
+                    wanted
+                        .iter()
+                        .try_for_each(|wanted| self.leave_out(wanted, is_outage, || error.clone()))?
                 }
             }
         }

@@ -352,7 +352,9 @@ impl RoutingTable {
             changed.insert(name);
         }
         let ids_include_assignment = state.cluster.feature_level >= BY_DECISION_SINCE;
-        if changed.is_empty() && !have_documents_changed && ids_include_assignment == self.ids_include_assignment
+        if changed.is_empty()
+            && !have_documents_changed
+            && ids_include_assignment == self.ids_include_assignment
         {
             return None;
         }

@@ -150,7 +150,8 @@ impl LoadGate {
         let overload_continues = self.overloaded
             && !was_quiet
             && self.refused.saturating_mul(OVERLOAD_ENDS_ONE_IN) >= self.requested.max(1);
-        self.windows_overloaded = if overload_continues { self.windows_overloaded.saturating_add(1) } else { 0 };
+        self.windows_overloaded =
+            if overload_continues { self.windows_overloaded.saturating_add(1) } else { 0 };
         let is_trial =
             self.windows_overloaded >= WINDOWS_TO_TRIAL && self.windows_overloaded.is_power_of_two();
         self.overloaded = overload_continues && !is_trial;

@@ -145,7 +145,8 @@ impl Shadowing {
         // A shadow that is missing a looked-up input gets no copy. This counts as an error of the shadow, unless the
         // feature store is down.
         shadows.retain(|shadow| {
-            let missing_inputs = || skipped_shadows.iter().filter(|skipped| skipped.version == shadow.version.id);
+            let missing_inputs =
+                || skipped_shadows.iter().filter(|skipped| skipped.version == shadow.version.id);
             if missing_inputs().any(|skipped| !skipped.is_outage) {
                 let key = CellKey { version: shadow.version.id, epoch: routed.decision.epoch.get() };
                 self.sink.recorder.count(key, ShadowCell::failed);

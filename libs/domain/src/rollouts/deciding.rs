@@ -267,7 +267,8 @@ fn publish(state: &State, step: &StepHeader, weights: &Weights) -> DecideResult 
         require_arm(rollout, *ordinal)?;
     }
     let sum_ppm: u64 = weights.iter().map(|(_, weight)| u64::from(weight.get())).sum();
-    let has_duplicate = weights.windows(2).any(|pair| matches!(pair, [(version, _), (next, _)] if version == next));
+    let has_duplicate =
+        weights.windows(2).any(|pair| matches!(pair, [(version, _), (next, _)] if version == next));
     if has_duplicate || sum_ppm != u64::from(PartsPerMillion::ALL.get()) {
         return Err(Rejection::WeightsDoNotSum { model: rollout.spec.model.clone(), sum_ppm });
     }
@@ -464,7 +465,12 @@ fn model_of<'a>(state: &'a State, rollout: &Rollout) -> Result<&'a Model, Reject
 }
 
 /// Ends the rollout after its last stage. The candidate gets all traffic, unless it was only compared.
-fn finish_after_last_stage(state: &State, rollout: &Rollout, reason: &str, evidence: &[Measure]) -> Vec<Event> {
+fn finish_after_last_stage(
+    state: &State,
+    rollout: &Rollout,
+    reason: &str,
+    evidence: &[Measure],
+) -> Vec<Event> {
     let promoted =
         |to| finished(&rollout.name, RolloutOutcome::Promoted, all_traffic_to(to), reason, evidence);
     match &rollout.spec.strategy {

@@ -293,7 +293,9 @@ impl Learning {
                 RewardCell { slice: 1, arm: Ordinal::new(0), stratum: 0, cluster: 0, metric: PRIMARY };
             cells.range(lowest_unmerged..).next().map(|(cell, totals)| (*cell, *totals))
         };
-        while let Some((cell, totals)) = oldest_unmerged(&self.cells).filter(|(cell, _)| cell.slice <= newest_merged) {
+        while let Some((cell, totals)) =
+            oldest_unmerged(&self.cells).filter(|(cell, _)| cell.slice <= newest_merged)
+        {
             self.cells.remove(&cell);
             self.add_as_is(RewardCell { slice: 0, ..cell }, totals);
         }

@@ -139,5 +139,9 @@ pub(super) fn record(
     }
     let awaits_verdict = rollout.spec.gates().nth(verdict.gate as usize).is_some()
         && rollout.verdicts.iter().all(|(_, known)| known.gate != verdict.gate);
-    Ok(if awaits_verdict { event(RolloutEvent::RolloutMeasured { name: name.clone(), verdict }) } else { vec![] })
+    Ok(if awaits_verdict {
+        event(RolloutEvent::RolloutMeasured { name: name.clone(), verdict })
+    } else {
+        vec![]
+    })
 }

@@ -286,11 +286,7 @@ fn check_epoch(
 }
 
 /// Returns the ordinal of an existing version. With `must_be_ready`, the version must also be ready.
-pub(crate) fn resolve(
-    model: &Model,
-    wanted: &VersionRef,
-    must_be_ready: bool,
-) -> Result<Ordinal, Rejection> {
+pub(crate) fn resolve(model: &Model, wanted: &VersionRef, must_be_ready: bool) -> Result<Ordinal, Rejection> {
     let version = model.version(wanted).ok_or_else(|| Rejection::UnknownVersion {
         model: model.name.clone(),
         version: wanted.to_string(),

@@ -115,7 +115,8 @@ pub fn repeat_single_rows(
 ) -> Result<(), InferError> {
     let mut bytes_left = REPEATED_BYTES_MAX;
     for index in 0..request.inputs.len() {
-        let is_single = request.inputs[index].shape.first() == Some(&1) && is_selected(&request.inputs[index]);
+        let is_single =
+            request.inputs[index].shape.first() == Some(&1) && is_selected(&request.inputs[index]);
         let Some(raw) = is_single.then(|| message_tensors::input(request, index).raw).flatten() else {
             continue;
         };

@@ -150,7 +150,9 @@ impl Walker<'_> {
                     self.quantises |= operator.starts_with(DYNAMIC_QUANTISATION_PREFIX);
                     is_convolution = operator.contains("Conv");
                 }
-                None if is_node && number == NODE_INPUT && name_fits_limits => inputs.push(self.text(field_end)?),
+                None if is_node && number == NODE_INPUT && name_fits_limits => {
+                    inputs.push(self.text(field_end)?)
+                }
                 None => self.skip_to(field_end)?,
             }
         }

@@ -86,7 +86,8 @@ pub fn recognise(file: &Path, head: &[u8]) -> Option<String> {
     }
     let mut matches_at_start = MAGIC_NUMBERS.iter().filter(|(magic, _)| head.starts_with(magic));
     let matches_at_4 = |(magic, _): &&(&[u8], _)| head.get(4..).is_some_and(|rest| rest.starts_with(magic));
-    if let Some((_, what)) = matches_at_start.next().or_else(|| MAGIC_NUMBERS_AT_4.iter().find(matches_at_4)) {
+    if let Some((_, what)) = matches_at_start.next().or_else(|| MAGIC_NUMBERS_AT_4.iter().find(matches_at_4))
+    {
         return known(what);
     }
     match head {

@@ -69,8 +69,10 @@ pub fn is_keyword_step(step: &str) -> bool {
 /// Splits `FILE#KEY` or `FILE@COLUMNS` before the separator. A file name may itself contain `#` or `@`, so prefixes
 /// are tried until `is_file` accepts one; `None` if it accepts none.
 pub fn split_step(step: &str, is_file: impl Fn(&str) -> bool) -> Option<(&str, &str)> {
-    let splits =
-        ['#', '@'].into_iter().flat_map(|separator| step.match_indices(separator)).map(|(at, _)| step.split_at(at));
+    let splits = ['#', '@']
+        .into_iter()
+        .flat_map(|separator| step.match_indices(separator))
+        .map(|(at, _)| step.split_at(at));
     [(step, "")].into_iter().chain(splits).find(|(file, _)| is_file(file))
 }
 
@@ -117,7 +119,8 @@ fn read(step: &str, folder: &Path, ignored: &IgnoreRules) -> Result<ListedStep, 
             }
         }
         None if is_keyword_step(step) => {
-            let keyword = Step { file: String::new(), key: Some(step.to_owned()), columns: None, library: None };
+            let keyword =
+                Step { file: String::new(), key: Some(step.to_owned()), columns: None, library: None };
             return Ok(ListedStep::Saved(step.to_owned(), keyword));
         }
         None => return Err(refuse("names no file in the model's folder")),

@@ -49,8 +49,9 @@ impl Link {
         }
         let is_only_pairing = readable_outputs.len() == 1 && required.len() == 1;
         let bind = |(index, input): (usize, &TensorSpec)| {
-            let source =
-                readable_outputs.iter().find(|source| is_only_pairing || outputs[**source].name == input.name);
+            let source = readable_outputs
+                .iter()
+                .find(|source| is_only_pairing || outputs[**source].name == input.name);
             let source = *source.ok_or_else(|| LinkError::Unbound(input.name.clone()))?;
             check_declared(&outputs[source], input)?;
             Ok((index, source))

@@ -78,7 +78,12 @@ impl ChainSession {
         if chain.parts.is_empty() { Err("it has no steps any more".to_owned().into()) } else { Ok(chain) }
     }
 
-    fn append(&mut self, part: ChainPart, session: ModelSession, is_being_pushed: bool) -> Result<(), LoadError> {
+    fn append(
+        &mut self,
+        part: ChainPart,
+        session: ModelSession,
+        is_being_pushed: bool,
+    ) -> Result<(), LoadError> {
         let signature = session.declared();
         if !session.takes_any_number_of_rows() {
             let reason = format!(
@@ -100,7 +105,12 @@ impl ChainSession {
         Ok(())
     }
 
-    fn link_to(&mut self, part: &ChainPart, signature: &Signature, is_being_pushed: bool) -> Result<Link, LinkError> {
+    fn link_to(
+        &mut self,
+        part: &ChainPart,
+        signature: &Signature,
+        is_being_pushed: bool,
+    ) -> Result<Link, LinkError> {
         let link = Link::new(&self.declared.outputs, self.last().part.output.as_deref(), &signature.inputs)?;
         // Test the link on synthetic rows. If that run fails, skip the test: a valid model may refuse such rows.
         if is_being_pushed && let Ok(output) = self.try_rows(None) {

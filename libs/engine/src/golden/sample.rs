@@ -144,7 +144,8 @@ impl TensorDocument {
         })?;
         let count = builder.count();
         let contents = if element_count(&self.shape) == Some(count) { builder.finish().ok() } else { None };
-        let shape_error = || invalid(format!("shape {:?} does not hold the {count} elements of data", self.shape));
+        let shape_error =
+            || invalid(format!("shape {:?} does not hold the {count} elements of data", self.shape));
         Ok((data_type, contents.ok_or_else(shape_error)?))
     }
 }

@@ -36,7 +36,8 @@ pub fn adapt<'a>(
         let is_accepted = accepts(signature, matrix);
         match request.inputs.iter().find(|input| input.name == matrix.input.name) {
             Some(sent) => {
-                let takes_any_column = || matrix.columns.iter().map(String::as_str).any(signature.known_inputs());
+                let takes_any_column =
+                    || matrix.columns.iter().map(String::as_str).any(signature.known_inputs());
                 if !is_accepted && matrix.is(&sent.name, &sent.shape) && takes_any_column() {
                     split(request, matrix)?;
                 }

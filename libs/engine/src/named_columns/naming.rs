@@ -58,13 +58,15 @@ pub(crate) fn find(
             Ok(ColumnNaming { matrix: Some(matrix), notice: None })
         }
         (_, None) if names_in_file.is_empty() => Ok(ColumnNaming::default()),
-        ([input], None) if input.shape.len() == 2 => Ok(match named(input, names_in_file, /* is_renamed */ false) {
-            Ok(matrix) => ColumnNaming { matrix: Some(matrix), notice: None },
-            Err(reason) => ColumnNaming {
-                matrix: None,
-                notice: Some(format!("the file's feature names are not used: {reason}")),
-            },
-        }),
+        ([input], None) if input.shape.len() == 2 => {
+            Ok(match named(input, names_in_file, /* is_renamed */ false) {
+                Ok(matrix) => ColumnNaming { matrix: Some(matrix), notice: None },
+                Err(reason) => ColumnNaming {
+                    matrix: None,
+                    notice: Some(format!("the file's feature names are not used: {reason}")),
+                },
+            })
+        }
         (_, Some(_)) if names_in_file.is_empty() => {
             let inputs = required.iter().take(4).map(|spec| format!("'{}' {:?}", spec.name, spec.shape));
             let more = if required.len() > 4 { " and more" } else { "" };

@@ -81,7 +81,12 @@ impl BoosterFile {
         registered: Option<&Signature>,
     ) -> Result<Vec<String>, TreeError> {
         let mut ambiguities: Vec<TreeError> = Vec::new();
-        ambiguities.extend(booster.mismatch_reason.take().map(|mismatch_reason| self.with_corruption_advice(mismatch_reason)));
+        ambiguities.extend(
+            booster
+                .mismatch_reason
+                .take()
+                .map(|mismatch_reason| self.with_corruption_advice(mismatch_reason)),
+        );
         if !booster.unpaired_categories.is_empty() {
             let unpaired = unsupported(format!("{UNPAIRED_CATEGORIES_REASON}; {CATEGORIES_ADVICE}"));
             if booster.categories.is_empty() {

@@ -60,8 +60,11 @@ pub(crate) fn open(
         return in_python((!is_code).then(|| reason.to_string()));
     }
     let compiles_custom_code = is_required(path) || runtime.tries_own_code();
-    let tracing =
-        if compiles_custom_code { Some(Tracing::Compile) } else { runtime.gives_advice.then_some(Tracing::Advise) };
+    let tracing = if compiles_custom_code {
+        Some(Tracing::Compile)
+    } else {
+        runtime.gives_advice.then_some(Tracing::Advise)
+    };
     if is_code && tracing.is_none() {
         return in_python(None);
     }

@@ -123,7 +123,8 @@ pub(super) fn open_booster(
 ) -> Option<Result<TreeModel, TreeError>> {
     let file = booster::BoosterFile::at(path)?;
     let engine_signature = registered.map(|registered| output_map::for_engine(path, registered));
-    let model = check_is_wanted(path, is_enabled).and_then(|()| file.compile(path, engine_signature.as_deref()));
+    let model =
+        check_is_wanted(path, is_enabled).and_then(|()| file.compile(path, engine_signature.as_deref()));
     Some(model.map_err(|error| match error {
         TreeError::Invalid(reason) if registered.is_some() => TreeError::Unsupported(reason),
         other => other,
@@ -135,9 +136,11 @@ pub(super) fn open_booster(
 pub(super) fn check_native_load(path: &Path, signature: &Signature) -> Result<(), String> {
     let is_enabled = true;
     match open_booster(path, None, is_enabled) {
-        Some(Err(doubt)) if matches!(open_booster(path, Some(signature), is_enabled), Some(Ok(_))) => Err(format!(
-            "the native engine may predict wrongly, because {doubt}; or push it with --engine python"
-        )),
+        Some(Err(doubt)) if matches!(open_booster(path, Some(signature), is_enabled), Some(Ok(_))) => {
+            Err(format!(
+                "the native engine may predict wrongly, because {doubt}; or push it with --engine python"
+            ))
+        }
         _ => Ok(()),
     }
 }

@@ -171,7 +171,8 @@ impl TreeSession {
         fits.then(|| {
             let first = 0;
             let stride = 1;
-            let columns: Vec<_> = columns.iter().map(|raw| float_column(data_type, raw, first, stride)).collect();
+            let columns: Vec<_> =
+                columns.iter().map(|raw| float_column(data_type, raw, first, stride)).collect();
             self.model.predict_columns(&columns, rows, RunThreads { threads: self.threads, stop })
         })
     }

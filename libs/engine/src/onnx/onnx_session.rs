@@ -78,7 +78,8 @@ impl OnnxSession {
         let open = || Self::open(&runtime.with_engine_plan(&plan), path, options);
         // If TensorRT cannot deserialize its cached engine, discard that engine and try once more.
         let discard_if_stale = |reason: &str| reason.contains("deserialize") && plan.discard_engine();
-        let session = open().or_else(|reason| if discard_if_stale(&reason) { open() } else { Err(reason) })?;
+        let session =
+            open().or_else(|reason| if discard_if_stale(&reason) { open() } else { Err(reason) })?;
         Ok(Self { profile: plan.profile.clone(), ..session })
     }
 

@@ -51,7 +51,12 @@ impl Embedding {
                 module.class()
             ))?;
         }
-        Ok(Self { pooling: None, steps: Vec::new(), graph_width, width: truncated_width(folder, graph_width)? })
+        Ok(Self {
+            pooling: None,
+            steps: Vec::new(),
+            graph_width,
+            width: truncated_width(folder, graph_width)?,
+        })
     }
 
     /// Computes embeddings from the hidden states of the tokens. Blocking.

@@ -78,7 +78,8 @@ impl TextTokenizer {
             version < UNPREPARED_EMBEDDINGS_SINCE
         };
         let positions = model.positions();
-        let position_table_size = if folder.files.graph.is_none() || model.has_position_table() { positions } else { None };
+        let position_table_size =
+            if folder.files.graph.is_none() || model.has_position_table() { positions } else { None };
         let tokens_max = match (folder.settings.max_tokens, position_table_size.unwrap_or(POSITIONS_MAX)) {
             (Some(wanted), most) if (TOKENS_MAX_LEAST..=most).contains(&wanted) => wanted,
             (Some(wanted), most) => {
@@ -86,7 +87,9 @@ impl TextTokenizer {
                     "max_tokens (--max-tokens) is {wanted}, and this model allows {TOKENS_MAX_LEAST} to {most}"
                 ));
             }
-            (None, _) => saved_limit(saved.max_seq_length, loaded.model_max_length, positions, position_table_size)?,
+            (None, _) => {
+                saved_limit(saved.max_seq_length, loaded.model_max_length, positions, position_table_size)?
+            }
         };
         let has_token_types = loaded.gives_token_types && model.type_vocab_size != Some(1);
 

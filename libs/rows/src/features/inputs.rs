@@ -92,8 +92,10 @@ pub async fn read(
     columns().try_for_each(|(name, column)| survey.add(name, column))?;
     let known = inputs.iter().filter(|input| input.categories.is_some()).map(|input| input.name.clone());
     let categorical = declared.categorical.iter().cloned().chain(known).collect();
-    let kinds =
-        survey.kinds(&DeclaredColumns { categorical, embeddings: declared.embeddings.clone() }, &multi_column_inputs)?;
+    let kinds = survey.kinds(
+        &DeclaredColumns { categorical, embeddings: declared.embeddings.clone() },
+        &multi_column_inputs,
+    )?;
     columns().try_for_each(|(name, column)| features.add(name, column, kinds.get(name)))?;
     features.finish_baseline();
     Ok(TableInputs { features, rows: rows as u64, sources })

@@ -174,7 +174,8 @@ pub async fn write_query_result(
             return Err(no_table(&name, [&context, &with_all], &extra.elsewhere));
         }
     };
-    let read_only = SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false);
+    let read_only =
+        SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false);
     read_only.verify_plan(&plan)?;
     let rows = context.execute_logical_plan(missing::rewrite_query(plan, extra.keeps_nan)?).await?;
     let schema: SchemaRef = Arc::clone(rows.schema().inner());

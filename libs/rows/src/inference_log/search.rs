@@ -114,7 +114,8 @@ pub(super) async fn translated(
     let mut parts = BTreeMap::new();
     for part in condition.for_table(schema)?.request_conditions {
         let decisions = |comparison: &str, truth: &str| {
-            let condition = parse_condition(rows, &format!("\"row\" {comparison} 0 AND ({part}) IS {truth}"))?;
+            let condition =
+                parse_condition(rows, &format!("\"row\" {comparison} 0 AND ({part}) IS {truth}"))?;
             rows.clone().filter(condition)?.select([ident("decision")])
         };
         // Lists the requests whose first row disagrees with a later one, and includes or excludes them by their ids.

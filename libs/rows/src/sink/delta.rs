@@ -84,7 +84,9 @@ impl DeltaSink {
                     snapshot?.schema().field(field.name()).cloned()
                 };
                 let is_there = |name: &&String| {
-                    own.fields().find(name).is_some_and(|(_, it)| table.is_none() || existing_column(it).is_some())
+                    own.fields()
+                        .find(name)
+                        .is_some_and(|(_, it)| table.is_none() || existing_column(it).is_some())
                 };
                 if let Some(name) = partition_by.iter().find(|name| !is_there(name)) {
                     return Err(incompatible(format!(

@@ -357,7 +357,11 @@ async fn is_last_commit(folder: &Folder, run: &RunKey) -> Result<bool, RowsError
     let others = BTreeSet::from_iter(
         runs.filter(|other| *other != run.to_string()).map(|other| format!("part-{other}-")),
     );
-    Ok(!folder.data_files().await?.iter().any(|name| others.iter().any(|other_prefix| name.starts_with(other_prefix))))
+    Ok(!folder
+        .data_files()
+        .await?
+        .iter()
+        .any(|name| others.iter().any(|other_prefix| name.starts_with(other_prefix))))
 }
 
 async fn commit_table(
@@ -404,7 +408,8 @@ async fn commit_files(
         // The list is made only once: a repeated commit must not remove the output of later runs.
         let name = run.staged("replaced");
         let data_files = folder.data_files().await?;
-        let others: Vec<String> = data_files.into_iter().filter(|name| !name.starts_with(&own_prefix)).collect();
+        let others: Vec<String> =
+            data_files.into_iter().filter(|name| !name.starts_with(&own_prefix)).collect();
         folder.put_if_absent(&name, others.join("\n").into_bytes()).await?;
         let content = folder.get(&name).await?.unwrap_or_default();
         replaced = String::from_utf8_lossy(&content).lines().map(str::to_owned).collect();

@@ -608,10 +608,7 @@ impl Planner {
     pub async fn open(&self, selection: &Selection) -> Result<Source, RowsError> {
         let uncounted = Arc::new(Quarantine::new(None, u64::MAX));
         let opened = self.catalog.open(&self.catalog.all(), &selection.csv, uncounted)?;
-        Ok(Source {
-            declared: self.catalog.declared(),
-            ..Source::over(opened, selection, ALL_ROWS).await?
-        })
+        Ok(Source { declared: self.catalog.declared(), ..Source::over(opened, selection, ALL_ROWS).await? })
     }
 
     /// Plans parts of about `rows_per_part` rows. For text files that is an estimate.

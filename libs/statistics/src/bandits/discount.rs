@@ -133,7 +133,8 @@ impl ArmRewards {
             let weight = discount.weight(now.0.saturating_sub(batch.0)) as f64 / units(WEIGHT_BITS);
             let squares_in_batch = sums.variance().unwrap_or(0.0) * (sums.count() as f64 - 1.0);
             let deviation = sums.mean().unwrap_or(mean) - mean;
-            weighted.squares_around_mean += weight * (squares_in_batch + sums.count() as f64 * deviation * deviation);
+            weighted.squares_around_mean +=
+                weight * (squares_in_batch + sums.count() as f64 * deviation * deviation);
         }
         Ok(weighted)
     }

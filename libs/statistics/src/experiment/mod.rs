@@ -267,7 +267,8 @@ fn compare_all(design: &Design, arms: &[ArmData<'_>]) -> Result<Vec<ArmResult>, 
     };
     let mut results = Vec::with_capacity(arms.len() - 1);
     for (index, arm) in arms.iter().enumerate().skip(1) {
-        let comparison = compare(&design.primary, control.primary, arm.primary, design.alpha, &design.sequence);
+        let comparison =
+            compare(&design.primary, control.primary, arm.primary, design.alpha, &design.sequence);
         let samples = shared_samples(control.primary, arm.primary)?;
         let better = match &comparison {
             Ok(seen) => superior(seen.advantage, seen.interval, 0.0, samples, &settings),
@@ -292,10 +293,13 @@ fn evaluate_guardrails(
     arm: &ArmData<'_>,
 ) -> Result<Vec<TestResult>, InferenceError> {
     let sums = control.guardrails.iter().zip(&arm.guardrails);
-    design.guardrails
+    design
+        .guardrails
         .iter()
         .zip(sums)
-        .map(|(guardrail, (control, arm))| guardrail.judge(control, arm, design.samples_min, &design.sequence))
+        .map(|(guardrail, (control, arm))| {
+            guardrail.judge(control, arm, design.samples_min, &design.sequence)
+        })
         .collect()
 }
 

@@ -69,10 +69,13 @@ pub async fn superseding(
     let mut client = rollouts(server).await?;
     for manifest in manifests.iter().filter(|manifest| manifest.spec.model.as_str() == model.name) {
         let existing = find_rollout(&mut client, manifest.name.as_str()).await?;
-        let started_with = |existing: &Rollout| existing.before.iter().any(|before| before.version == *only_version);
-        let is_running_or_promoted = |existing: &Rollout| matches!(existing.ending(), RolloutEnding::None | RolloutEnding::Promoted);
-        let supersedes =
-            |existing: &Rollout| is_running_or_promoted(existing) && has_plan(existing, spec(manifest)) && started_with(existing);
+        let started_with =
+            |existing: &Rollout| existing.before.iter().any(|before| before.version == *only_version);
+        let is_running_or_promoted =
+            |existing: &Rollout| matches!(existing.ending(), RolloutEnding::None | RolloutEnding::Promoted);
+        let supersedes = |existing: &Rollout| {
+            is_running_or_promoted(existing) && has_plan(existing, spec(manifest)) && started_with(existing)
+        };
         if existing.as_ref().is_some_and(supersedes) {
             return Ok(Some(manifest.name.to_string()));
         }

@@ -52,7 +52,11 @@ pub(super) async fn check(
 
 /// Times each model on the rows, blocking the thread. The first model is the candidate. It is an error if the
 /// candidate fails on a row from the user, unless it rejects the row as invalid or declines it on purpose.
-fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>], rows_are_from_user: bool) -> Result<Vec<Times>, String> {
+fn measure(
+    models: &[Arc<LocalScorer>],
+    rows: &[Vec<Tensor>],
+    rows_are_from_user: bool,
+) -> Result<Vec<Times>, String> {
     let mut times = vec![Vec::new(); models.len()];
     let mut failure_reason =
         "there are no rows to measure with, and the inputs are too large to generate synthetic ones"
@@ -92,7 +96,11 @@ fn measure(models: &[Arc<LocalScorer>], rows: &[Vec<Tensor>], rows_are_from_user
         times.sort_unstable();
         Times(times)
     };
-    if times.iter().any(Vec::is_empty) { Err(failure_reason) } else { Ok(times.into_iter().map(sorted).collect()) }
+    if times.iter().any(Vec::is_empty) {
+        Err(failure_reason)
+    } else {
+        Ok(times.into_iter().map(sorted).collect())
+    }
 }
 
 impl Times {

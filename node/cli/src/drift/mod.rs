@@ -198,11 +198,11 @@ async fn logged_outputs(server: &str, model: &str) -> Result<LoggedOutputs, CliE
     // The inference log can be read without a quorum and after its model was deleted, so these reads allow both.
     let stale = true;
     let mut outputs = LoggedOutputs::new(reference::redacted_names(server, model, stale).await?);
-    let models =
-        match admin(server).await?.list_models(ListRequest { model: model.to_owned(), stale }).await {
-            Err(status) if status.code() == Code::NotFound => Vec::new(),
-            response => response?.into_inner().models,
-        };
+    let models = match admin(server).await?.list_models(ListRequest { model: model.to_owned(), stale }).await
+    {
+        Err(status) if status.code() == Code::NotFound => Vec::new(),
+        response => response?.into_inner().models,
+    };
     for version in models.iter().flat_map(|model| &model.versions) {
         outputs.add_version(
             &version.label,
@@ -236,12 +236,14 @@ async fn with_earlier_period(
     };
     let end = periods.until_us.unwrap_or_else(|| Timestamp::now().as_microsecond());
     let subperiods = periods.every.map(|every| every.for_drift(args.last, end, &periods.zone)).transpose();
-    let subperiods = subperiods.map_err(|error| CliError::Local(format!("--every: {error}")))?.unwrap_or_default();
+    let subperiods =
+        subperiods.map_err(|error| CliError::Local(format!("--every: {error}")))?.unwrap_or_default();
     let until_us = periods.until_us.or_else(|| periods.every.map(|_| end));
     let before = SqlPeriod::before(until_us, against, args.last);
     let recent = SqlPeriod::before(until_us, args.last, Duration::ZERO);
-    let mut response =
-        Box::pin(logged.against_period(&before, &recent, &subperiods, &args.declared())).await?.into_response();
+    let mut response = Box::pin(logged.against_period(&before, &recent, &subperiods, &args.declared()))
+        .await?
+        .into_response();
     if let Some(unknown) =
         ignored.iter().find(|name| !response.left_out.keys().any(|column| names_column(name, column)))
     {

@@ -165,8 +165,13 @@ impl CandidateBuilder<'_> {
     async fn inheritable_files(&self, live: &Version) -> Result<(ModelFiles, InheritedFiles), CliError> {
         let Self { args, copy, .. } = self;
         let live_file = self.folder.join("live");
-        pull::download(self.server, &args.model, &live.label, &mut File::create(&live_file).map_err(comparison_error)?)
-            .await?;
+        pull::download(
+            self.server,
+            &args.model,
+            &live.label,
+            &mut File::create(&live_file).map_err(comparison_error)?,
+        )
+        .await?;
         let (files, sample) = ModelFiles::read(&live_file, Some(self.folder)).map_err(comparison_error)?;
         // Nothing is inherited with `--default-settings`, or by a tar, which is sent as it is.
         if args.default_settings || copy.path.is_file() && is_bundle(&copy.path).unwrap_or(false) {
@@ -186,7 +191,10 @@ impl CandidateBuilder<'_> {
         let own_file_wins =
             copy.source.is_none() || live.origin.as_ref().is_some_and(|it| is_unmodified(&it.fingerprint));
         let options = (!files.options.is_empty()).then(|| LiveOptions::read(&live_file, own_file_wins));
-        Ok((files, InheritedFiles { sample, options: options.transpose().map_err(comparison_error)?.flatten() }))
+        Ok((
+            files,
+            InheritedFiles { sample, options: options.transpose().map_err(comparison_error)?.flatten() },
+        ))
     }
 
     /// Removes the inherited options that do not apply to the new file. Options that are settings always apply.
@@ -209,8 +217,10 @@ impl CandidateBuilder<'_> {
         if files.has_model_of(live_files) {
             return Ok(inheritable);
         }
-        let options =
-            inheritable.options.map(|options| facts::inherit(options, &files.options, &live.label)).transpose();
+        let options = inheritable
+            .options
+            .map(|options| facts::inherit(options, &files.options, &live.label))
+            .transpose();
         let options = options.map_err(|error| Status::failed_precondition(error.to_string()))?.flatten();
         let mut inherited_files = InheritedFiles { options, ..inheritable };
         if self.args.version.all_options().maps_outputs() {

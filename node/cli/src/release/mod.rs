@@ -416,7 +416,12 @@ async fn check(
     Ok(notice)
 }
 
-async fn start(server: &str, name: String, plan: &ReleasePlan, printed_warnings: &str) -> Result<String, CliError> {
+async fn start(
+    server: &str,
+    name: String,
+    plan: &ReleasePlan,
+    printed_warnings: &str,
+) -> Result<String, CliError> {
     let spec = Some(plan.to_wire());
     // Without `again`, a rollout of this name that has ended would make the start do nothing.
     let request = StartRolloutRequest { name: name.clone(), spec, again: true, request_id: new_request_id() };

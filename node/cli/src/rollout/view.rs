@@ -110,7 +110,8 @@ const REWARD_COLUMNS: &[Column] = &[
     ("mean", |version| version.reward_mean.map_or_else(unknown, words::number)),
     ("interval", |version| interval(version.reward_lower, version.reward_upper, words::number)),
 ];
-const PROBABILITY_BEST_COLUMNS: &[Column] = &[("best", |version| version.probability_best.map_or_else(unknown, words::rate))];
+const PROBABILITY_BEST_COLUMNS: &[Column] =
+    &[("best", |version| version.probability_best.map_or_else(unknown, words::rate))];
 const SHADOW_COLUMNS: &[Column] = &[
     ("compared", |version| version.copies.map_or_else(unknown, |copies| copies.compared.to_string())),
     ("agreed", agreed),

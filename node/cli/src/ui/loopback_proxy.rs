@@ -126,7 +126,8 @@ impl AccessGuard {
             return Verdict::Refused("the Host header does not match the address of this proxy");
         }
         let cookies = headers.get_all(COOKIE).iter().filter_map(|line| line.to_str().ok());
-        let has_session_cookie = cookies.flat_map(|line| line.split(';')).any(|cookie| cookie.trim() == self.cookie);
+        let has_session_cookie =
+            cookies.flat_map(|line| line.split(';')).any(|cookie| cookie.trim() == self.cookie);
         if has_session_cookie {
             return if path.starts_with(PAGES) { Verdict::Forward } else { Verdict::Redirect };
         }

@@ -126,7 +126,9 @@ impl ReadTimer {
     /// Returns the start of the current wait, which restarts whenever a large enough chunk has arrived.
     fn waits_since(&mut self, kept_bytes: usize, now: Instant) -> Instant {
         match self.since {
-            Some((since, bytes)) if kept_bytes < bytes + (bytes / CHUNK_DIVISOR).max(CHUNK_BYTES_MIN) => since,
+            Some((since, bytes)) if kept_bytes < bytes + (bytes / CHUNK_DIVISOR).max(CHUNK_BYTES_MIN) => {
+                since
+            }
             _ => self.since.insert((now, kept_bytes)).0,
         }
     }

@@ -190,7 +190,8 @@ pub(super) fn failing<'a>(
 ) -> Vec<&'a str> {
     let fails = |version: &&VersionRow| {
         let per_second = values(series, RATE, &version.label).iter().filter(|rate| rate.is_finite());
-        let plotted_errors = per_second.sum::<f64>() * series.step_s as f64 * version.failed.unwrap_or_default();
+        let plotted_errors =
+            per_second.sum::<f64>() * series.step_s as f64 * version.failed.unwrap_or_default();
         let counted = traffic.iter().filter(|counted| counted.version == version.label);
         let errors: u64 = counted.clone().map(|counted| counted.errors).sum();
         (version.fails && plotted_errors >= ERRORS_MIN as f64)

@@ -195,7 +195,9 @@ fn unevaluable_guardrails(input: &PlanInput<'_>, experiment: &Experiment) -> Vec
         })
     });
     let advice = "all its values are 1; if only events are reported, give it and the test's metric `missing`";
-    unevaluable.map(|(_, guardrail)| format!("another value of guardrail {}: {advice}", guardrail.metric)).collect()
+    unevaluable
+        .map(|(_, guardrail)| format!("another value of guardrail {}: {advice}", guardrail.metric))
+        .collect()
 }
 
 fn too_few_rewards(input: &PlanInput<'_>, experiment: &Experiment) -> Vec<String> {

@@ -107,7 +107,8 @@ impl ShapleyWalk<'_> {
         match path.sides[player] {
             Side::Row => self.visit(row_branch, rows, path),
             Side::Background => {
-                self.visit(row_branch, same_branch_rows, path) + self.visit(other_branch, diverging_rows, path)
+                self.visit(row_branch, same_branch_rows, path)
+                    + self.visit(other_branch, diverging_rows, path)
             }
             Side::Either => {
                 let undecided = self.visit(row_branch, same_branch_rows, path);

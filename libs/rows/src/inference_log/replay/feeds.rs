@@ -106,7 +106,8 @@ impl<'a> Feeds<'a> {
                 let own = logged.find(name).map(|column| log.types_of(&LogField::named("inputs", column)));
                 own.into_iter().flatten().any(|logged| logged.is_integer() || *logged == DataType::Boolean)
             };
-            let has_gaps = input.takes_gaps && !is_dropped && (!input.element.is_float() || was_integer_or_boolean());
+            let has_gaps =
+                input.takes_gaps && !is_dropped && (!input.element.is_float() || was_integer_or_boolean());
             let nullable_since = if has_gaps { sent.get(name).copied() } else { None };
             let has_default = input.optional && !is_dropped;
             let feed = Feed { input, own: find(name), in_matrices, columns, nullable_since, has_default };

@@ -278,11 +278,16 @@ fn measure(
     live_requests: [AssignedRequests; 2],
     (custom, cells): (&CustomMetrics, &[Cell]),
 ) -> Result<u64, String> {
-    let baseline_interpretation = reader.score_interpretation(&comparison.baseline.version, &side_predictions[0]);
+    let baseline_interpretation =
+        reader.score_interpretation(&comparison.baseline.version, &side_predictions[0]);
     // A reading describes how a version's outputs are interpreted, such as its task and its positive class.
     let readings = [
         reader.reading(&comparison.baseline.version, &side_predictions[0], None)?,
-        reader.reading(&comparison.candidate.version, &side_predictions[1], Some(&baseline_interpretation))?,
+        reader.reading(
+            &comparison.candidate.version,
+            &side_predictions[1],
+            Some(&baseline_interpretation),
+        )?,
     ];
     let row = |case: &Case, side: usize| LabelledRow {
         index: case.predictions[side].map_or(0, |(_, index)| index),

@@ -270,7 +270,8 @@ impl LabelIndex {
         let JoinRules { times: predicted, after, .. } = &self.rules;
         // A label with only a date has the time at which its day began. The margin is two days, because a day is
         // longer than 24 hours when the clocks are put back.
-        let matchable_times = predicted.start.saturating_sub(2 * DAY_US)..predicted.end.saturating_add(*after);
+        let matchable_times =
+            predicted.start.saturating_sub(2 * DAY_US)..predicted.end.saturating_add(*after);
         for (index, (key, value)) in keys.into_iter().zip(values).enumerate() {
             let Some(value) = *value else { continue };
             let key = match &rows {

@@ -67,8 +67,7 @@ async fn overlaps(
     let score_of =
         |scores: &[f64]| if let [only] = scores { Some(*only) } else { scores.get(column?).copied() };
     add_shadow(measurement, pair, &mut requests, score_of).await?;
-    let are_all_scored =
-        |items: &[RankedItem]| items.iter().all(|item| item.score.is_some());
+    let are_all_scored = |items: &[RankedItem]| items.iter().all(|item| item.score.is_some());
     if !requests.is_empty() && !requests.values().any(|items| are_all_scored(items)) {
         let mut all = Vec::from_iter(requests.values_mut().flatten());
         let chosen = Vec::from_iter(all.iter().map(|item| item.location));
@@ -78,8 +77,7 @@ async fn overlaps(
     }
     let share = |items: &Vec<RankedItem>| {
         let scores = items.iter().map(|item| item.score).collect::<Option<Vec<_>>>()?;
-        let shared =
-            best_first(&scores).into_iter().take(k).filter(|at| items[*at].rank <= k as i64).count();
+        let shared = best_first(&scores).into_iter().take(k).filter(|at| items[*at].rank <= k as i64).count();
         Some(shared as f64 / k.min(items.len()) as f64)
     };
     Ok(requests.values().filter_map(share).collect())
@@ -163,9 +161,8 @@ async fn add_shadow(
         ["decision", "row", "version"].map(LogField::column).into_iter().chain(outputs.fields()),
     );
     let candidate = &pair.versions[1..];
-    let by_id = Mutex::new(BTreeMap::from_iter(
-        requests.iter_mut().map(|((_, id), items)| (id.as_str(), items)),
-    ));
+    let by_id =
+        Mutex::new(BTreeMap::from_iter(requests.iter_mut().map(|((_, id), items)| (id.as_str(), items))));
     for_each_batch(&groups, &fields, |_, batch| {
         let [decisions, rows, versions, others @ ..] = &batch.fields[..] else { return Ok(()) };
         let ([decisions], [rows], [versions]) = (&decisions[..], &rows[..], &versions[..]) else {

@@ -263,10 +263,12 @@ impl<'a> QueryReader<'a> {
             )?,
         };
         let is_inferred = own.is_none() && query.classes.is_empty();
-        let reference = reference.filter(|reference| reference.score_name == *name && reference.width == width);
+        let reference =
+            reference.filter(|reference| reference.score_name == *name && reference.width == width);
         // If the same classes were inferred in another order than for `reference`, the order of `reference` applies.
-        let overruling =
-            reference.and_then(|reference| Some((&reference.version, reference.model.as_ref()?))).filter(|(_, other)| {
+        let overruling = reference
+            .and_then(|reference| Some((&reference.version, reference.model.as_ref()?)))
+            .filter(|(_, other)| {
                 let has_same_classes =
                     other.known == model.known || width > 2 && model.known.iter().all(|it| other.has(it));
                 is_inferred && has_same_classes && other.columns != model.columns

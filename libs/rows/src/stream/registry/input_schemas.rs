@@ -106,7 +106,8 @@ impl InputSchemas {
                 Err(RegistryError::Missing(reason)) => {
                     // The loop continues, so that the waits for all missing schemas overlap.
                     if self.missing_since(&id).elapsed() < LAG_MAX {
-                        reason_to_wait = Some(format!("the schema registry has no schema {id} yet: {reason}"));
+                        reason_to_wait =
+                            Some(format!("the schema registry has no schema {id} yet: {reason}"));
                     }
                     bodies.iter().map(|_| Err(format!("the schema registry has no schema {id}"))).collect()
                 }

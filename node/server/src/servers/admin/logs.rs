@@ -172,7 +172,9 @@ async fn open(
         let marks_end = true;
         let mut lines: Lines = match requested_peer(running, node_id.get()) {
             None => Box::pin(own(node, request, marks_end)?.map(line_or_problem)),
-            Some(_) => Box::pin(client(running, node_id)?.logs(request).await?.into_inner().map(line_or_problem)),
+            Some(_) => {
+                Box::pin(client(running, node_id)?.logs(request).await?.into_inner().map(line_or_problem))
+            }
         };
         let mut buffered = Vec::new();
         while let Some(line) = lines.next().await {

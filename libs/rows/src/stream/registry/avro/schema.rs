@@ -101,9 +101,10 @@ pub(super) fn inline_named_types(
                 _ => Value::String(name),
             }
         }
-        Value::Array(branches) => {
-            branches.iter().map(|branch| inline_named_types(branch, namespace, known, already_defined)).collect()
-        }
+        Value::Array(branches) => branches
+            .iter()
+            .map(|branch| inline_named_types(branch, namespace, known, already_defined))
+            .collect(),
         Value::Object(object) => {
             // A wrapper such as `{"type": {"type": "int"}}` means the same as the type inside it.
             if let Some(kind) = object.get("type")

@@ -55,7 +55,8 @@ impl<'a> VersionLabels<'a> {
 /// Converts the replicated state of a rollout.
 pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
     let labels = VersionLabels::from_state(state, rollout);
-    let controls_route = state.rollouts.owner_of(&rollout.spec.model).is_some_and(|owner| owner.name == rollout.name);
+    let controls_route =
+        state.rollouts.owner_of(&rollout.spec.model).is_some_and(|owner| owner.name == rollout.name);
     let route = if controls_route { state.routes.get(rollout.spec.model.as_str()) } else { None };
     let (phase, reason) = match &rollout.phase {
         RolloutPhase::Running => (wire::RolloutPhase::Running, String::new()),
