@@ -331,11 +331,11 @@ impl RequestQueue {
         });
         state.concurrency_peak.record(self.ticketed.load(Relaxed) + 1);
         let free = state.idle + state.parked.len();
-        let wakeup = match state.concurrency_peak.call(state.waiting.len(), free, state.parallelism.instances)
-        {
-            Wakeup::Later if self.wakes_at_once => Wakeup::Now,
-            wakeup => wakeup,
-        };
+        let wakeup =
+            match state.concurrency_peak.decide(state.waiting.len(), free, state.parallelism.instances) {
+                Wakeup::Later if self.wakes_at_once => Wakeup::Now,
+                wakeup => wakeup,
+            };
         let needs_thread = state.idle == 0;
         let retry_after = displaced.is_some().then(|| self.retry_after(&state, queued_at));
         drop(state);

@@ -254,7 +254,7 @@ impl SupervisorState {
         if let Some((actor_id, waiting)) = self.loading.remove(key) {
             for waiting in waiting {
                 let _ = waiting.send(Err(InferError::Unavailable(format!(
-                    "version {} of model '{}' was unloaded while it was loaded",
+                    "version {} of model '{}' was unloaded while it was being loaded",
                     key.ordinal, key.model
                 ))));
             }

@@ -50,14 +50,17 @@ pub(crate) fn find(
     };
     let refused = |reason: String| format!("columns (--columns): {reason}");
     match (&required[..], option) {
+        // The option names the columns of the only matrix.
         ([input], Some(columns)) if input.shape.len() == 2 => {
             let matrix = named(input, &columns, /* is_renamed */ true).map_err(refused)?;
-            if check(declared, input, names_in_file).is_ok() {
+            let file_has_usable_names = check(declared, input, names_in_file).is_ok();
+            if file_has_usable_names {
                 require_same(&columns, names_in_file).map_err(refused)?;
             }
             Ok(ColumnNaming { matrix: Some(matrix), notice: None })
         }
         (_, None) if names_in_file.is_empty() => Ok(ColumnNaming::default()),
+        // Without the option, the file's names are used if they fit the matrix.
         ([input], None) if input.shape.len() == 2 => {
             Ok(match named(input, names_in_file, /* is_renamed */ false) {
                 Ok(matrix) => ColumnNaming { matrix: Some(matrix), notice: None },
@@ -67,6 +70,7 @@ pub(crate) fn find(
                 },
             })
         }
+        // The option is set, but there is no single matrix to name.
         (_, Some(_)) if names_in_file.is_empty() => {
             let inputs = required.iter().take(4).map(|spec| format!("'{}' {:?}", spec.name, spec.shape));
             let more = if required.len() > 4 { " and more" } else { "" };
@@ -78,13 +82,13 @@ pub(crate) fn find(
         // The file has names and the model takes no single matrix, so the option may only repeat those names.
         (_, option) => {
             option.map_or(Ok(()), |columns| require_same(&columns, names_in_file)).map_err(refused)?;
-            Ok(ColumnNaming { matrix: matrix_of_table(declared, names_in_file), notice: None })
+            Ok(ColumnNaming { matrix: matrix_of_features(declared, names_in_file), notice: None })
         }
     }
 }
 
-/// A model that takes its numeric features by name also accepts the matrix that it would take without names.
-fn matrix_of_table(declared: &Signature, features: &[String]) -> Option<NamedMatrix> {
+/// For a model with one numeric input per feature, returns the matrix that requests may send instead of these inputs.
+fn matrix_of_features(declared: &Signature, features: &[String]) -> Option<NamedMatrix> {
     let inputs = &declared.inputs;
     let is_feature = |spec: &TensorSpec| {
         let is_number = !matches!(spec.data_type, DataType::Bytes | DataType::Fp16 | DataType::Bf16);
@@ -116,6 +120,7 @@ fn check(declared: &Signature, input: &TensorSpec, columns: &[String]) -> Result
         [_, width] if width != count as i64 => {
             return Err(format!("there are {count} names, but input '{matrix}' has {width} columns"));
         }
+        // Each column becomes an input, and together they replace the matrix.
         _ if count == 0 || count + declared.inputs.len() - 1 > INPUTS_MAX => {
             return Err(format!("there are {count} names; 1 to {INPUTS_MAX} are allowed"));
         }

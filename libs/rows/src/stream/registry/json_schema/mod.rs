@@ -19,12 +19,15 @@ use super::selection::{FieldSelection, with_placeholders};
 use crate::messages;
 use crate::source::as_json;
 
+/// The index of the row's type. Unlike other formats, a JSON Schema has only one.
+const ONLY_RECORD: usize = 0;
+
 pub(super) struct JsonSchema {
     selection: Rc<FieldSelection>,
     document: Value,
     references: Vec<(Reference, String)>,
     /// The constraints that the kept fields of every valid row meet.
-    kept: schema::ObjectSchema,
+    kept_schema: schema::ObjectSchema,
     kept_names: Rc<[String]>,
     /// `None` if validation is turned off.
     validator: Option<Validator>,
@@ -41,10 +44,17 @@ impl JsonSchema {
         let validator = validates.then(|| Validator::new(&document, &schema.references)).transpose();
         let validator = validator
             .map_err(|reason| format!("{reason}; json.fail.invalid.schema=false turns validation off"))?;
-        let mut kept = schema::row(&document, &selection.path);
-        kept.retain(|name| selection.keeps(name));
-        let kept_names = kept.properties.keys().cloned().collect();
-        Ok(Self { selection, document, references: schema.references.clone(), kept, kept_names, validator })
+        let mut kept_schema = schema::row(&document, &selection.path);
+        kept_schema.retain(|name| selection.keeps(name));
+        let kept_names = kept_schema.properties.keys().cloned().collect();
+        Ok(Self {
+            selection,
+            document,
+            references: schema.references.clone(),
+            kept_schema,
+            kept_names,
+            validator,
+        })
     }
 
     fn decode_one(&self, value: &[u8]) -> DecodeResult {
@@ -67,16 +77,17 @@ impl JsonSchema {
             .map_err(|error| format!("the message is not a JSON object: {error}"))?;
         let inputs = fields.iter().filter(|(name, _)| self.selection.is_input(name));
         let inputs = object(inputs.map(|(name, value)| (name, value.get().as_bytes())));
+        // If an input is missing, the other fields are added as nulls, so that the error can list their names.
         let placeholders =
             self.selection.placeholders(&fields.keys().map(String::as_str).collect::<Vec<_>>());
-        let kept = fields.into_iter().filter(|(name, _)| self.selection.keeps(name));
-        let (names, kept): (Vec<String>, _) =
-            kept.map(|(name, value)| (name, value.get().as_bytes().to_vec())).unzip();
+        let kept_fields = fields.into_iter().filter(|(name, _)| self.selection.keeps(name));
+        let (names, values): (Vec<String>, _) =
+            kept_fields.map(|(name, value)| (name, value.get().as_bytes().to_vec())).unzip();
         Ok(Some(DecodedRow {
-            record: 0,
+            record: ONLY_RECORD,
             inputs: with_placeholders(inputs, &placeholders),
             kept_names: names.into(),
-            kept,
+            kept: values,
         }))
     }
 }
@@ -87,8 +98,7 @@ impl Codec for JsonSchema {
     }
 
     fn expected_records(&mut self) -> Vec<usize> {
-        // A JSON Schema has only one type of row, whose index is 0.
-        vec![0]
+        vec![ONLY_RECORD]
     }
 
     fn declared_fields(&self, _record: usize) -> Rc<[String]> {
@@ -105,11 +115,12 @@ impl Codec for JsonSchema {
             Some(title) if variant.is_named_after_record => format!("{}.{title}", variant.topic),
             _ => variant.topic.to_owned(),
         };
-        let mut described = self.kept.clone().with_outputs(outputs);
+        let mut output = self.kept_schema.clone().with_outputs(outputs);
+        // If the registry has refused the exact schema, drop constraints until it is compatible with the latest one.
         if let Some(latest) = variant.relaxed_for.and_then(|latest| serde_json::from_str(&latest.text).ok()) {
-            described.relax(&schema::row(&latest, &[]), outputs);
+            output.relax(&schema::row(&latest, &[]), outputs);
         }
-        let document = described.into_document(&self.document, &name);
+        let document = output.into_document(&self.document, &name);
         // Validating the output too guarantees that no consumer gets a message which breaks its schema.
         let validator =
             self.validator.as_ref().map(|_| Validator::new(&document, &self.references)).transpose();
@@ -134,9 +145,10 @@ impl Codec for JsonSchema {
 
     fn registered_rank(&self, registered: &Schema, output: &str) -> Option<usize> {
         let registered: Map<String, Value> = serde_json::from_str(&registered.text).ok()?;
-        let property = registered.get("properties")?.get(output).filter(|one| one.get("type").is_some())?;
+        let property =
+            registered.get("properties")?.get(output).filter(|property| property.get("type").is_some())?;
         // The rank is the number of nested arrays.
-        Some(std::iter::successors(property.get("items"), |around| around.get("items")).count())
+        Some(std::iter::successors(property.get("items"), |array| array.get("items")).count())
     }
 }
 

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::super::new_inputs::{self, CallerChanges};
 use super::super::signature_compatibility::advice_on_outputs;
-use super::{Caller, commands, invalid, lists, with_findings};
+use super::{Caller, check_new_versions, commands, invalid, lists};
 use crate::servers::Node;
 use crate::servers::errors::propose_status;
 
@@ -52,7 +52,7 @@ pub(super) async fn check(
     checked.map_err(|status| {
         Status::new(status.code(), status.message().replace("spec.newInputs", "--new-inputs"))
     })?;
-    let notice = with_findings(String::new(), running, &state, &start)?;
+    let notice = check_new_versions(String::new(), running, &state, &start)?;
     state.after(&start).map_err(|rejection| propose_status(&rejection.into()))?;
     Ok(notice)
 }

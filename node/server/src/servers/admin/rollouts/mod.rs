@@ -163,6 +163,8 @@ impl AdminService {
         .await
     }
 
+    /// Discards the rewards of the predictions in a time window. The response has the window both by the Raft log's
+    /// clock (`…_log_us`) and by the wall clock (`…_unix_us`).
     async fn drop_rollout_learning(
         &self,
         caller: Caller,
@@ -200,7 +202,7 @@ impl AdminService {
                 let notice = before_push::check(&node, &caller, &request).await?;
                 return Ok(DryRunRolloutResponse { notice, ..DryRunRolloutResponse::default() });
             }
-            // Makes the checks of a start on this node, because a leader of an earlier release may lack them.
+            // This node validates the rollout itself, because a leader of an earlier release may lack some checks.
             let DryRunRolloutRequest { name, spec, again, .. } = request.clone();
             let start = StartRolloutRequest { name, spec, again, request_id: String::new() };
             let AdminWrite { command, .. } = commands::start(&node, &caller, start).await?;
@@ -208,7 +210,7 @@ impl AdminService {
             let level_check = running.consensus.require_feature_level(&command, caller.timeout / 2).await;
             level_check.map_err(|error| propose_status(&error))?;
             let notice = stream_schemas::check(&node, &command, caller.timeout).await?;
-            let notice = with_findings(notice, running, &running.consensus.applied().state, &command)?;
+            let notice = check_new_versions(notice, running, &running.consensus.applied().state, &command)?;
             Ok(DryRunRolloutResponse {
                 notice,
                 ..from_leader::dry_run(running, request, caller.timeout).await?
@@ -222,7 +224,7 @@ impl AdminService {
 async fn propose_new_versions(node: &Arc<Node>, caller: &Caller, write: AdminWrite) -> Result<WriteResponse> {
     let notice = stream_schemas::check(node, &write.command, caller.timeout).await?;
     let running = node.running()?;
-    let notice = with_findings(notice, running, &running.consensus.applied().state, &write.command)?;
+    let notice = check_new_versions(notice, running, &running.consensus.applied().state, &write.command)?;
     let accepted = writes::propose(node, caller, write).await?;
     if !notice.is_empty() {
         tracing::warn!(notice, "a rollout has a warning");
@@ -230,9 +232,14 @@ async fn propose_new_versions(node: &Arc<Node>, caller: &Caller, write: AdminWri
     Ok(WriteResponse { notice, ..accepted })
 }
 
-/// Adds the warnings about new versions. Fails if something that reads one class from the model's outputs would
-/// certainly get a different class from a new version.
-fn with_findings(notice: String, running: &RunningNode, state: &State, command: &Command) -> Result<String> {
+/// Appends the warnings about the command's new versions to `notice`. Fails if a setting that selects one class of an
+/// output, such as `probabilities[1]`, would select another class in a new version.
+fn check_new_versions(
+    notice: String,
+    running: &RunningNode,
+    state: &State,
+    command: &Command,
+) -> Result<String> {
     Ok(joined(
         with_rollout_warning(notice, running, state, command),
         consumers::check_rollout(running, state, command)?,
@@ -251,6 +258,7 @@ async fn get(node: Arc<Node>, request: GetRolloutRequest, caller: Caller) -> Res
     let Caller { timeout, models, .. } = caller;
     let applied = lists::state(running, request.stale, timeout).await?;
     let rollout = applied.state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
+    // `models` are those that the caller's token may access.
     models.check(rollout.spec.model.as_str())?;
     if request.stale {
         return Ok(to_wire::rollout(&applied.state, rollout));
