@@ -22,7 +22,7 @@ from statistics import median
 
 from node import MODELS, Node, eventually
 
-TARGET = 2
+TARGET = 1.52
 MODEL_COUNT = 20
 WEEK_DAYS = 7
 EVENTS_PER_DAY = 8_640

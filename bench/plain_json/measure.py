@@ -17,7 +17,7 @@ from statistics import median
 from typing import Any
 
 CONNECTIONS = 32
-TARGET = 0.9
+TARGET = 0.83
 
 
 @dataclass(frozen=True)

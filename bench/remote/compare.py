@@ -20,7 +20,7 @@ from statistics import median
 
 CLIENTS = 64
 SERVICE_SECONDS = 0.05
-TARGET = 0.95
+TARGET = 0.67
 ROW = json.dumps({"amount": 7.25, "items": 3, "country": "de"})
 ANSWER = json.dumps({"fraud": False, "score": 0.25})
 

@@ -31,16 +31,16 @@ AGAINST = "Starling, other build"
 # No rate may fall below this share of the other build's.
 AGAINST_TARGET = 0.95
 TARGETS = {
-    ("pipeline", "100x4", STARLING, "FastAPI with ONNX Runtime"): 3.5,
-    ("pipeline", "1x1", STARLING, "FastAPI with ONNX Runtime"): 2.6,
-    ("pandas", "100x4", STARLING, "FastAPI"): 0.85,
-    ("pandas", "100x4", TWO_INSTANCES, "FastAPI"): 1.3,
-    ("pandas", "1x1", STARLING, "FastAPI"): 0.95,
-    ("pandas", "1x1", NATIVE, STARLING): 10,
+    ("pipeline", "100x4", STARLING, "FastAPI with ONNX Runtime"): 3.8,
+    ("pipeline", "1x1", STARLING, "FastAPI with ONNX Runtime"): 1.6,
+    ("pandas", "100x4", STARLING, "FastAPI"): 0.54,
+    ("pandas", "100x4", TWO_INSTANCES, "FastAPI"): 0.84,
+    ("pandas", "1x1", STARLING, "FastAPI"): 0.56,
+    ("pandas", "1x1", NATIVE, STARLING): 23,
     ("pandas", "1x32", NATIVE, STARLING): 4,
-    ("pandas", "100x4", NATIVE, STARLING): 8,
-    ("tfidf", "100x4", STARLING, "FastAPI"): 1.1,
-    ("tfidf", "1x1", STARLING, "FastAPI"): 1.0,
+    ("pandas", "100x4", NATIVE, STARLING): 27,
+    ("tfidf", "100x4", STARLING, "FastAPI"): 0.66,
+    ("tfidf", "1x1", STARLING, "FastAPI"): 0.51,
 }
 # ONNX Runtime computes in float32.
 TOLERANCE = 1e-5

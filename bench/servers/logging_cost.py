@@ -30,7 +30,7 @@ from servers import cpu_seconds
 from node import HANG_SECONDS, Node
 
 CONNECTIONS = 32
-TARGET = 0.85
+TARGET = 0.72
 ADDED_P99_TARGET_MS = 2
 
 

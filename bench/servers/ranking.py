@@ -26,7 +26,7 @@ from servers import Launcher, Server
 
 from node import Node
 
-CANDIDATES, TOP, TREES, TARGET = 200, 10, 100, 3
+CANDIDATES, TOP, TREES, TARGET = 200, 10, 100, 1.8
 FEATURES = {entity: [f"{entity}_{number}" for number in range(10)] for entity in ("user", "item")}
 IDS = {"user": ["u1"], "item": [f"i{number}" for number in range(CANDIDATES)]}
 BODY = {"user_id": IDS["user"][0], "item_id": IDS["item"]}

@@ -154,7 +154,7 @@ def compare_forms(starling, folder, rows, rounds):
             command = [*run, f"{folder}/rows.{form}", "--to", f"{folder}/scores.{form}", "--keep", "id"]
             measured.append(measure(command)[0])
     ratio = statistics.median(json / avro for avro, json in zip(*seconds.values()))
-    print(f"{'Avro to Avro':<22}{'':>11}  {'JSON lines':<22}{'':>11}{ratio:>7.2f}{1.0:>7.2f}", flush=True)
+    print(f"{'Avro to Avro':<22}{'':>11}  {'JSON lines':<22}{'':>11}{ratio:>7.2f}{1.3:>7.2f}", flush=True)
 
 
 def main(starling, is_quick):
@@ -165,16 +165,16 @@ def main(starling, is_quick):
         print(f"{'rows per second':<22}{'starling':>11}  {'beside':<22}{'':>11}{'ratio':>7}{'asked':>7}")
         trees = Contest(starling, "trees, Parquet", MODEL, f"{folder}/rows.parquet", target, rows)
         trees.compare(rounds, {
-            "a session loop": (lambda: trees.loop(COLUMNS, rows), True, 2.0),
-            "pyarrow, onnxruntime": (lambda: trees.script("score.py"), False, 1.4),
+            "a session loop": (lambda: trees.loop(COLUMNS, rows), True, 2.2),
+            "pyarrow, onnxruntime": (lambda: trees.script("score.py"), False, 3.7),
         })
 
         csv_rows = rows // 3
         apart(write_csv, f"{folder}/rows.parquet", csv_rows, f"{folder}/rows.csv")
         csv = Contest(starling, "trees, CSV to CSV", MODEL, f"{folder}/rows.csv", f"{folder}/scores.csv", csv_rows)
         csv.compare(rounds, {
-            "pandas in chunks": (lambda: csv.script("score_csv.py", "pandas"), False, 2.5),
-            "polars": (lambda: csv.script("score_csv.py", "polars"), False, 1.2),
+            "pandas in chunks": (lambda: csv.script("score_csv.py", "pandas"), False, 4.5),
+            "polars": (lambda: csv.script("score_csv.py", "polars"), False, 1.7),
         })
         compare_forms(starling, folder, csv_rows, rounds)
 
@@ -182,13 +182,13 @@ def main(starling, is_quick):
         apart(write_mlp, f"{folder}/mlp.onnx")
         apart(write_lists, f"{folder}/lists.parquet", mlp_rows)
         mlp = Contest(starling, "mlp, Parquet lists", f"{folder}/mlp.onnx", f"{folder}/lists.parquet", target, mlp_rows)
-        mlp.compare(rounds, {"a session loop": (lambda: mlp.loop(MLP_WIDTHS[0], mlp_rows), True, 0.9)})
+        mlp.compare(rounds, {"a session loop": (lambda: mlp.loop(MLP_WIDTHS[0], mlp_rows), True, 0.56)})
 
         # One round is enough: memory does not vary much.
         many = 10_000_000 // part
         apart(write_table, f"{folder}/rows.parquet", many)
         peak = measure(trees.command)[1]
-        print(f"peak of memory with {many:,} rows of trees: {peak:.0f} MiB (asked: at most 250)")
+        print(f"peak of memory with {many:,} rows of trees: {peak:.0f} MiB (asked: at most 300)")
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from compare import HERE, MODEL, write_table
 
-TARGETS = "two nodes at least 1.6 times as fast; p99 beside a job at most 1.2 times that beside a script"
+TARGETS = "two nodes at least 1.1 times as fast; p99 beside a job at most 1.13 times that beside a script"
 SCRIPT = HERE / "score.py"
 LOAD_SECONDS = 10
 

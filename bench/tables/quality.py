@@ -169,7 +169,7 @@ def main() -> None:
                 f"DuckDB {duckdb.__version__} {theirs:.2f} s, ratio {ratio:.2f}",
                 flush=True,
             )
-            print("target: a ratio of at most 2 for 10 million predictions, in at most 768 MiB")
+            print("target: a ratio of at most 0.91 for 10 million predictions, in at most 768 MiB")
         finally:
             node.stop()
 

@@ -78,7 +78,7 @@ def main():
             rounds.append((took, beside))
             print(f"starling query {took:.2f} s, datafusion {datafusion.__version__} {beside:.2f} s", flush=True)
         ratio = statistics.median(took / beside for took, beside in rounds)
-        print(f"a count by version and hour of {ROWS:,} rows, query / datafusion: {ratio:.2f} (asked: at most 1.3)")
+        print(f"a count by version and hour of {ROWS:,} rows, query / datafusion: {ratio:.2f} (asked: at most 1.05)")
     finally:
         node.stop()
 

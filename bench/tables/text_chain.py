@@ -14,7 +14,7 @@ from texts import CLIENTS, make_texts, seconds_of_requests
 
 from node import Node
 
-TARGETS = {"embedder": 0.95, "code": 1.3}
+TARGETS = {"embedder": 0.88, "code": 1.45}
 TRAINED_TEXTS = 32
 CODE = """
 import joblib

@@ -60,7 +60,7 @@ def measure(node: Node, folder: Path, rounds: int) -> None:
     answers = [json.loads(node.post(f"/v1/models/{name}:predict", request)[2]) for name in ("steps", "code")]
     np.testing.assert_allclose(answers[0]["predictions"], answers[1]["predictions"], atol=1e-6)
     requests, ratio = medians([functools.partial(rate, name) for name in ("steps", "code")], rounds)
-    print(f"single rows, steps / model.py: {ratio:.2f} times (target 4), {requests:,.0f} requests per second")
+    print(f"single rows, steps / model.py: {ratio:.2f} times (target 9), {requests:,.0f} requests per second")
 
 
 def main() -> None:

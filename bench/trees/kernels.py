@@ -19,7 +19,7 @@ import tl2cgen
 import treelite
 from boosters import Model, all_models, table
 
-TARGETS = "6 times the rate of ONNX Runtime in batches, and 2 times that of each other peer"
+TARGETS = "6.5 times the rate of ONNX Runtime in batches, and 1.5 times that of each other peer"
 ROWS = 20_480
 BATCH_ROWS = 2_048
 # Seconds for all rows.

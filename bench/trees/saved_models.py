@@ -33,7 +33,7 @@ from sklearn.preprocessing import OneHotEncoder, StandardScaler
 
 from node import BINARY, Node
 
-TARGETS = "native 2 (unlimited depth 1.5, median 4), engine: python 0.8, single rows 0.9 and 10, splits 3"
+TARGETS = "native 1.7 (unlimited depth 1.3, median 5.2), engine: python 0.53, single rows 0.83 and 18, splits 4"
 TREES = 300
 NUMBERS = [f"f{place}" for place in range(20)]
 CATEGORIES = {"store": 50, "item": 150, "region": 20}

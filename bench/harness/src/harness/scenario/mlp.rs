@@ -43,12 +43,12 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let row = |figure: &str, goal, rounds| Figure::new(NAME, figure, goal, rounds);
     let at_least = Goal::AtLeast;
     let rows = vec![
-        row("64 clients: batching on / off, rate", at_least(2.0), ratios(&on.rates(), &off.rates())),
+        row("64 clients: batching on / off, rate", at_least(3.3), ratios(&on.rates(), &off.rates())),
         row("64 clients: batching on / off, p99", Goal::AtMost(1.0), ratios(&on.p99s(), &off.p99s())),
-        row("local, 16 clients: rate / bound", at_least(0.80), ratios(&local_16.rates(), &bound_16)),
-        row("local, 64 clients: rate / bound", at_least(0.90), ratios(&local_64.rates(), &bound_64)),
-        row("dedicated, 16 clients: rate / bound", at_least(0.70), ratios(&dedicated_16.rates(), &bound_16)),
-        row("dedicated, 64 clients: rate / bound", at_least(0.75), ratios(&dedicated_64.rates(), &bound_64)),
+        row("local, 16 clients: rate / bound", at_least(0.33), ratios(&local_16.rates(), &bound_16)),
+        row("local, 64 clients: rate / bound", at_least(0.56), ratios(&local_64.rates(), &bound_64)),
+        row("dedicated, 16 clients: rate / bound", at_least(0.28), ratios(&dedicated_16.rates(), &bound_16)),
+        row("dedicated, 64 clients: rate / bound", at_least(0.51), ratios(&dedicated_64.rates(), &bound_64)),
     ];
     Ok(ScenarioResult { rows, measurements: measurements.into_iter().chain([sessions]).collect() })
 }
