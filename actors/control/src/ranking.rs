@@ -56,7 +56,7 @@ impl Ranking {
     /// Checks the versions that may get requests. Others are left alone, so that an old one need not be deleted.
     pub fn check_model(&self, state: &State, name: &str) -> Result<(), String> {
         let Some(model) = state.models.get(name) else { return Ok(()) };
-        // Applying a manifest again must not fail.
+        // If `by` is unchanged, the more lenient `served_score_in` is used, so that a manifest can be applied again.
         let is_stored = Self::from_model(state, name).is_some_and(|stored| stored.by == self.by);
         let main = RequestSchema::from_state(state, model, None).ordinal;
         let route = state.routes.get(name);
@@ -93,8 +93,8 @@ impl Kind for Ranking {
 
     fn check(&self) -> Result<(), FieldError> {
         // The item field must also be a valid pass-through field.
-        let as_kept = PassThrough { fields: vec![self.items.clone()] }.check();
-        as_kept.map_err(|error| FieldError { path: "spec.items".to_owned(), ..error })?;
+        let items_check = PassThrough { fields: vec![self.items.clone()] }.check();
+        items_check.map_err(|error| FieldError { path: "spec.items".to_owned(), ..error })?;
         if (1..=TOP_MAX).contains(&self.top) {
             Ok(())
         } else {

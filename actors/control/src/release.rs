@@ -1,4 +1,4 @@
-//! Decides how a version that is ready gets the traffic of its model, for automations and `starling release`. Pure.
+//! Decides how a version that is ready gets the traffic of its model, for automations and `starling release`.
 
 use starling_domain::identifiers::ROLLOUT_NAME_BYTES_MAX;
 

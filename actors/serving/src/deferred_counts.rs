@@ -43,7 +43,7 @@ struct Groups<T> {
 }
 
 impl<T> Groups<T> {
-    /// Drops the oldest group other than `kept`, if it has this age. Returns whether there was one.
+    /// Drops the oldest group other than `kept`, if it is at least `age_min` old. Returns whether there was one.
     fn drop_oldest(&mut self, kept: &str, age_min: Duration, now: Instant) -> bool {
         let old = self
             .held
@@ -92,7 +92,7 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
             held.saturating_add(size) > SIZE_MAX || (is_new && groups.len() >= GROUPS_MAX)
         };
         while is_full(&groups.held) {
-            // The messages of a failed transaction are sent again under another name, so its group stays behind.
+            // An old group is probably abandoned, because a failed transaction is retried under another group name.
             if !groups.drop_oldest(group, SETTLED_WITHIN, now) {
                 return Some(item);
             }

@@ -1,5 +1,5 @@
 //! Specifies what `starling forget` erases from the stores that hold request data.
-//! `starling_control::inference_log::stores` lists them.
+//! `starling_control::inference_log::stores` lists them. The user selects the rows to erase with an SQL condition.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,5 @@
 //! Classifies failed requests by fault. Gates, metrics, displays and retries on the stable version all use this table.
-//! Pure. A gate is a condition on a metric that a rollout checks.
+//! A gate is a condition on a metric that a rollout checks.
 
 use std::time::{Duration, Instant};
 
@@ -53,10 +53,10 @@ impl Fault {
     /// The fault for a request whose caller went away. A client also leaves when its deadline is over, and
     /// its clock may be slightly ahead of this node's.
     pub fn from_disconnect(arrived: Instant, deadline: Option<Instant>, now: Instant) -> Self {
-        let time = |until: Instant| until.saturating_duration_since(arrived);
-        let nearly = |all: Duration| all / 10 * 9;
+        let since_arrival = |until: Instant| until.saturating_duration_since(arrived);
+        let nine_tenths = |all: Duration| all / 10 * 9;
         match deadline {
-            Some(deadline) if time(now) >= nearly(time(deadline)) => Self::Shortage,
+            Some(deadline) if since_arrival(now) >= nine_tenths(since_arrival(deadline)) => Self::Shortage,
             _ => Self::Caller,
         }
     }

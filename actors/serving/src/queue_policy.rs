@@ -1,5 +1,5 @@
 //! The priority class of a request and its longest wait, from its own parameters and the settings of the
-//! version. Pure.
+//! version.
 
 use std::collections::HashMap;
 use std::time::Duration;

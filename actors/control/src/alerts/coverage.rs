@@ -1,4 +1,4 @@
-//! Finds alerts that can never fire as they are configured, and silences that silence nothing. Pure.
+//! Finds alerts that can never fire as they are configured, and silences that silence nothing.
 //! The `only` field of both is a name pattern that selects subjects, such as models or nodes.
 
 use std::borrow::Cow;
@@ -25,14 +25,14 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
     if let Some(only) = condition.only.as_ref()
         && condition.per != Per::Rollout
     {
-        // There may be ten thousand alerts that each name one of a thousand models.
-        let is_model = match condition.per {
+        // A lookup by name comes first, because matching thousands of alerts against all subjects is slow.
+        let matches_model = match condition.per {
             Per::Model | Per::Version => state.models.get(only).is_some(),
             // The state does not list segments, so only the model can be checked.
             Per::Segment => state.models.iter().any(|model| condition.covers_model(model.name.as_str())),
             _ => false,
         };
-        if !is_model && !names(state, condition.per).any(|name| condition.applies_to(&name)) {
+        if !matches_model && !names(state, condition.per).any(|name| condition.applies_to(&name)) {
             let reason = format!("`only: {only}` matches no {}", condition.per.name());
             return Some(CoverageGap { state: "noMatch", reason });
         }

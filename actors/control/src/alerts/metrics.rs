@@ -26,7 +26,7 @@ const ALERT: (&str, &str) = ("starling_alert", "1 for each alert that is pending
 type Signals = Vec<(Signal, String, f64)>;
 
 pub(super) struct RoundResult {
-    /// Computed only if they are scraped, because that takes a pass over all models.
+    /// Computing the signals takes a pass over all models, so it is deferred until Prometheus scrapes them.
     pub signals: LazyLock<Signals, Box<dyn FnOnce() -> Signals + Send>>,
     /// Name, subject, severity and state of each alert.
     pub alerts: Vec<[String; 4]>,

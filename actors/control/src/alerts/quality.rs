@@ -57,7 +57,8 @@ pub(super) fn readings(cluster: &ClusterView<'_>, metric_name: &str, per: Per, o
                 "the predictions of a node cannot be read"
             }
         };
-        // The subjects stay listed, or their alerts would resolve with every new leader and every outage.
+        // The measurement is missing or incomplete, so list the model's subjects without a value. If they were left
+        // out, their alerts would resolve with every new leader and every outage.
         let unknown = |about: ObjectRef| Reading {
             reason: reason.to_owned(),
             is_incomplete,
@@ -69,7 +70,7 @@ pub(super) fn readings(cluster: &ClusterView<'_>, metric_name: &str, per: Per, o
             .map(|version| ObjectRef::version(model.name.as_str(), version.label.as_str()));
         readings.all.extend(versions.map(unknown));
         if per == Per::Segment {
-            let open = open_segments.get_or_insert_with(|| segments_with_episodes(state)).iter();
+            let open = open_segments.get_or_insert_with(|| alerting_segments(state)).iter();
             readings.all.extend(
                 open.filter(|about| about.model_name() == Some(model.name.as_str())).cloned().map(unknown),
             );
@@ -81,7 +82,7 @@ pub(super) fn readings(cluster: &ClusterView<'_>, metric_name: &str, per: Per, o
     readings
 }
 
-fn segments_with_episodes(state: &State) -> Vec<ObjectRef> {
+fn alerting_segments(state: &State) -> Vec<ObjectRef> {
     let subjects = all_of::<Alert>(state).flat_map(|alert| alert.details.keys());
     subjects
         .filter_map(|about| about.parse().ok())
@@ -109,7 +110,7 @@ fn reading(model: &Model, group: &QualityGroup, metric_name: &str) -> Reading {
         _ if group.labeled == 0 && group.measured == 0 && metric_name != Signal::LabelCoverage.name() => {
             "no prediction has a label"
         }
-        // The reasons of a custom metric quote no data.
+        // A custom metric gives its own reason for having no value, which is safe to show: it quotes no request data.
         (Some(metric), None) if Metric::named(metric_name).is_none() => &metric.unknown,
         (Some(_), None) => "there are too few labels, or too few of one class",
         (None, None) => {

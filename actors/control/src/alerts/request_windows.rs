@@ -1,4 +1,4 @@
-//! Sums up the requests of a window for each subject, such as a model or a node. Pure.
+//! Sums up the requests of a window for each subject, such as a model or a node.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::signals::{ClusterView, ObjectRef, Per, Reading};
 
 #[derive(Default)]
 pub(super) struct Counted {
-    /// An empty reading of each subject, with its counts and its requests per second.
+    /// For each subject: a `Reading` that names it but has no value yet, its counts, and its requests per second.
     pub by_subject: Vec<(Reading, WindowCounts, f64)>,
     /// Whether any report has counts for this window.
     pub is_known: bool,

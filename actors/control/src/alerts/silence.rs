@@ -57,17 +57,18 @@ impl Silence {
 
     /// Whether the silence applies to this alert and subject, such as `model digits`.
     pub(super) fn covers(&self, alert: &str, about: &str, now: Timestamp) -> bool {
-        let holds = self.until.parse::<Timestamp>().is_ok_and(|until| now < until);
-        holds && matches_pattern(&self.alert, alert) && self.is_for(about)
+        let is_active = self.until.parse::<Timestamp>().is_ok_and(|until| now < until);
+        is_active && matches_pattern(&self.alert, alert) && self.is_for(about)
     }
 
-    /// Whether `only` matches the subject. Users copy the subject from a notification, with its kind.
+    /// Whether `only` matches the subject. It may be `digits`, or `model digits` as copied from a notification.
     pub(super) fn is_for(&self, about: &str) -> bool {
         self.only.as_ref().is_none_or(|only| is_about(only, name_of(about)) || matches_pattern(only, about))
     }
 }
 
-/// Whether `only` goes on after a model and a version, as `claims v1 clinic=north` and `claims * *north` do.
+/// Whether `only` names a segment, which is the set of a version's predictions that share a field value. The segment
+/// follows the model and the version, as in `claims v1 clinic=north` and `claims * *north`.
 fn names_segment(only: &str) -> bool {
     let name = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
     only.contains('=') || name.unwrap_or(only).split(' ').count() > 2

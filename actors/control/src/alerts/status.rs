@@ -1,5 +1,5 @@
 //! The status of an alert, as `starling get alerts` and the web UI show it. An alert is `ok` only if it has
-//! data and can reach its contacts. Pure.
+//! data and can reach its contacts, the channels that it notifies.
 
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -59,7 +59,8 @@ pub(super) fn update(
     }
     let previous = AlertStatus::new(resource);
     let names: Vec<&str> = policy.alert.notify.iter().map(String::as_str).collect();
-    let contact_problem = unreachable::problem(contacts, &names, 0);
+    let other_receivers = 0;
+    let contact_problem = unreachable::problem(contacts, &names, other_receivers);
     // A gap is a reason why the alert can never fire, such as a pattern that matches no model.
     let gap = gap(&policy.condition, context.state);
     // Model quality is measured rarely, so its data does not come and go.
@@ -98,7 +99,7 @@ fn is_recent(since: &str, now: Timestamp) -> bool {
 /// Describes the missing data if the alert cannot be evaluated for any of its subjects.
 fn missing_data(watched: &ParsedAlert, context: &mut EvaluationContext<'_>) -> Option<String> {
     let condition = &watched.policy.condition;
-    // Such a signal has a reading only while it is true.
+    // A fact is a yes-or-no signal that is reported only while it is true, so having no data is normal.
     if condition.signal.unit() == Unit::Fact {
         return None;
     }

@@ -12,7 +12,7 @@ use crate::signals::{Per, Reading};
 pub fn values(context: &mut EvaluationContext<'_>, wanted: &str) -> Vec<SignalValue> {
     let mut values = Vec::new();
     for signal in Signal::ALL {
-        // The readings per segment include those per version.
+        // Quality metrics use only their first kind of subject, since the values per segment include those per version.
         let kinds = if signal.is_quality_metric() { &signal.per()[..1] } else { signal.per() };
         for per in kinds.iter().filter(|per| may_be_wanted(wanted, **per)) {
             let readings = context.readings(signal, *per, signal.default_window());

@@ -28,7 +28,7 @@ struct NotifyingDetail {
     version: String,
 }
 
-/// Returns the messages that one log entry sends, each with its contact.
+/// Returns the messages that one Raft log entry sends, each with its contact.
 pub fn messages(record: &HistoryRecord) -> Vec<(String, Message)> {
     let Event::Resource(ResourceEvent::ResourceDetailsSet { details }) = &record.event else {
         return Vec::new();
@@ -42,7 +42,7 @@ fn from_detail(record: &HistoryRecord, update: &DetailUpdate) -> Vec<(String, Me
     let is_run = update.about.starts_with("run ");
     let thread = if is_run { "run" } else { "source" };
     if is_run && update.is_last {
-        // An old run is removed, with the notification that was sent when it ended.
+        // This update removes an old run. Its notification was already sent when the run ended.
         return Vec::new();
     }
     let Ok(NotifyingDetail { notice, notify, reason, version }) = serde_json::from_str(&update.text) else {

@@ -49,7 +49,7 @@ pub(super) fn merge(secrets: SourceVariables, mut environment: SourceVariables) 
         secrets.get(name).is_some_and(|own| normalize(own) != normalize(node_value))
     };
     let has_own_registry = is_redirected(REGISTRY_URI, "");
-    // Without a tracking server, the registry gets its credentials.
+    // If no tracking server is set, the tracking credentials are sent to the registry, so it counts as the server.
     let has_own_server =
         is_redirected(TRACKING_URI, "") || (has_own_registry && !environment.contains_key(TRACKING_URI));
     // Each entry has a condition, and the node's variables that are removed if it holds.

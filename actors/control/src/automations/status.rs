@@ -36,7 +36,7 @@ fn failing_automations(cluster: &ClusterView<'_>) -> Vec<Reading> {
 /// Returns the status if it has changed.
 pub(super) fn status(current: &AutomationState, state: &State, now: StepTime) -> Option<StatusUpdate> {
     let resource = &current.resource;
-    let (word, since, reason) = if let Some(pause) = pause_of(resource) {
+    let (state_name, since, reason) = if let Some(pause) = pause_of(resource) {
         ("paused", pause.since, format!("by {}", pause.by))
     } else if let Some(run) = current.open() {
         let reason = match step(current, run, state, now) {
@@ -44,14 +44,14 @@ pub(super) fn status(current: &AutomationState, state: &State, now: StepTime) ->
             RunStep::Push => format!("pushes {}", run.run.version),
             RunStep::Start(name) => format!("starts rollout {name}"),
             RunStep::Resolve | RunStep::Call => run.run.cause.clone(),
-            // The end of the run is written in the same round.
+            // The controller is about to record the end of the run, so a `running` status would be outdated at once.
             RunStep::End(_) => return None,
         };
         ("running", run.run.started.clone(), reason)
-    } else if let Some(trouble) = PollFailure::new(resource)
+    } else if let Some(failure) = PollFailure::new(resource)
         && current.automation.when.source().is_some()
     {
-        ("failing", trouble.since, trouble.reason)
+        ("failing", failure.since, failure.reason)
     } else if let Some(missing) = missing(current, state) {
         ("waiting", String::new(), missing)
     } else if let Some(last) = current.runs.last() {
@@ -59,7 +59,7 @@ pub(super) fn status(current: &AutomationState, state: &State, now: StepTime) ->
     } else {
         ("ready", String::new(), String::new())
     };
-    let mut status = json!({ "state": word });
+    let mut status = json!({ "state": state_name });
     for (name, text) in [("since", since), ("reason", reason)] {
         if !text.is_empty() {
             status[name] = text.into();

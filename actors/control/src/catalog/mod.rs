@@ -56,7 +56,7 @@ pub fn subject_of(kind: &str, name: &str, document: Option<&str>, state: &State)
     Some((find_kind(kind)?.subject)(name, document, state))
 }
 
-/// Describes a resource in the log in a few words. Empty if a newer binary has written it.
+/// Describes a stored resource in a few words. Empty if a newer binary has written it.
 pub fn summary_of(resource: &Resource) -> String {
     let read = || {
         let kind = KINDS.iter().find(|kind| kind.name == resource.key.kind.as_str())?;

@@ -68,8 +68,8 @@ impl ClusterLink {
     /// its id, and the title stays as it is.
     pub fn annotate(&self, message: &Message) -> Message {
         let mut message = message.clone();
-        let short = || self.id.chars().take(ID_CHARACTERS).collect();
-        let cluster: String = self.name.clone().unwrap_or_else(short);
+        let short_id = || self.id.chars().take(ID_CHARACTERS).collect();
+        let cluster: String = self.name.clone().unwrap_or_else(short_id);
         if let Some(name) = &self.name {
             message.title = format!("[{name}] {}", message.title);
             if let Some(text) = message.details["text"].as_str() {
@@ -82,7 +82,7 @@ impl ClusterLink {
         message.labels.insert(LABEL, cluster.clone());
         message.details[LABEL] = cluster.into();
         message.details["url"] = format!("{}/ui/{}", self.url, page_of(&message)).into();
-        // Log entries of different clusters have the same indexes, so the id also contains the cluster.
+        // Message ids come from Raft log indexes, which are unique only within one cluster.
         message.id = format!("{}-{}", self.id, message.id);
         message
     }

@@ -31,17 +31,17 @@ pub(super) fn body(message: &Message) -> Value {
     let markdown = |text: &str, max| json!({ "type": "mrkdwn", "text": shortened(text, max) });
     let fields = labels.iter().map(|(name, value)| format!("*{name}*\n{}", escaped(value)));
     let fields: Vec<Value> = fields.take(FIELDS_MAX).map(|field| markdown(&field, FIELD_MAX)).collect();
-    let more = [
+    let footer = [
         Some(format!("`{}`", escaped(command))),
         runbook.as_deref().map(escaped),
         message.url().map(escaped),
     ];
-    let more: Vec<Value> = more.into_iter().flatten().map(|text| markdown(&text, FIELD_MAX)).collect();
+    let footer: Vec<Value> = footer.into_iter().flatten().map(|text| markdown(&text, FIELD_MAX)).collect();
     json!({
         "text": shortened(&escaped(&sentence), TEXT_MAX),
         "blocks": [
             { "type": "section", "text": markdown(&section, TEXT_MAX), "fields": fields },
-            { "type": "context", "elements": more },
+            { "type": "context", "elements": footer },
         ],
     })
 }

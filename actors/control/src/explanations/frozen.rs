@@ -39,7 +39,8 @@ impl StoredBackground {
 
     /// The update that sets the background of this version.
     pub fn update(&self, version: &Version, declared: &Resource) -> Option<DetailUpdate> {
-        update(declared, version.label.as_str().into(), serde_json::to_string(self).ok()?.into(), false)
+        let is_last = false;
+        update(declared, version.label.as_str().into(), serde_json::to_string(self).ok()?.into(), is_last)
     }
 }
 
@@ -55,7 +56,7 @@ pub fn all(declared: &Resource) -> BTreeMap<Ordinal, StoredBackground> {
     stored.map(|background| (Ordinal::new(background.ordinal), background)).collect()
 }
 
-/// Versions that have no background of the declared query yet.
+/// The ready versions whose background has not yet been sampled with the query in `factors`.
 pub fn missing(declared: &Resource, factors: &Factors, model: &Model) -> Vec<Arc<Version>> {
     let query = digest_of_query(factors);
     let has_one = |version: &Version| {

@@ -21,7 +21,7 @@ pub const COMMAND: &str = "explain-work";
 /// Longest time for which the process may write no output.
 const OUTPUT_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// The encoded requests with the rows to explain and with the background, and the encoded [`AnswerFactors`].
+/// Names of the protobuf files that hold the rows to explain, the background rows, and the resulting [`AnswerFactors`].
 pub const REQUEST: &str = "request";
 pub const BACKGROUND: &str = "background";
 pub const FACTORS: &str = "factors";

@@ -30,7 +30,7 @@ struct Numbers {
 }
 
 impl CreditedDecisions {
-    /// Names a decision that has its reward, or whose reward does not count.
+    /// Records that a decision was rewarded, or that its reward was retracted.
     pub fn add(&mut self, decision: DecisionNumber, metric: Option<MetricName>, sign: Sign) {
         let numbers = self.by_boot.entry((decision.boot, metric)).or_default();
         match sign {

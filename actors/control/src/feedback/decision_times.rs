@@ -27,7 +27,7 @@ impl DecisionTimes {
             };
             let kept = self.marks.iter().enumerate().filter(|(index, mark)| is_kept(*index, mark));
             self.marks = kept.map(|(_, mark)| *mark).collect();
-            // After thousands of boots, the oldest marks are dropped.
+            // After thousands of boots, thinning frees too little. Drop the oldest marks until an eighth is free.
             self.marks.drain(..self.marks.len().saturating_sub(MARKS_MAX - MARKS_MAX / 8));
         }
     }
@@ -56,7 +56,7 @@ impl DecisionTimes {
         if next.until.boot == decision.boot {
             return Some(next.since);
         }
-        // The boot of the decision may have ended before another mark.
+        // The node restarted before it counted this decision. Use the last mark of the decision's boot, if it has one.
         let last = self.marks.get(index.checked_sub(1)?)?;
         Some(if last.until.boot == decision.boot { last.since } else { next.since })
     }

@@ -32,7 +32,7 @@ pub(super) async fn run(intake: Arc<Intake>) {
         }
         if last_sizes.is_none_or(|at| at.elapsed() >= SIZES_INTERVAL) {
             last_sizes = Some(Instant::now());
-            note_sizes(&intake).await;
+            update_size_metrics(&intake).await;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -60,13 +60,14 @@ async fn deliver(intake: &Intake, home: NodeId) {
 
 async fn hand_over(intake: &Intake, home: NodeId, batch: OutboxBatch) -> Result<(), FeedbackError> {
     let items = batch.items;
+    let wait_counted = false;
     match intake.replicated.owner_of(home) {
         DecisionOwner::Here => {
             let deadline = Instant::now() + FORWARD_TIMEOUT;
-            intake.record_local(items, false, deadline).await.map(drop)
+            intake.record_local(items, wait_counted, deadline).await.map(drop)
         }
         DecisionOwner::At(owner) => {
-            let forwarded = intake.forwarder.forward(owner, items, false, FORWARD_TIMEOUT).await;
+            let forwarded = intake.forwarder.forward(owner, items, wait_counted, FORWARD_TIMEOUT).await;
             forwarded.map(drop).map_err(FeedbackError::Unavailable)
         }
         DecisionOwner::Gone => intake.park(items, Disposition::Late, &removed_reason(home)).await.map(drop),
@@ -75,7 +76,7 @@ async fn hand_over(intake: &Intake, home: NodeId, batch: OutboxBatch) -> Result<
     }
 }
 
-async fn note_sizes(intake: &Intake) {
+async fn update_size_metrics(intake: &Intake) {
     if let Ok(sizes) = intake.store.sizes().await {
         intake.metrics.store_bytes.set(i64::try_from(sizes.store_bytes).unwrap_or(i64::MAX));
         intake.metrics.outbox_bytes.set(i64::try_from(sizes.outbox_bytes).unwrap_or(i64::MAX));

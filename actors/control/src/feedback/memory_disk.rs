@@ -34,7 +34,7 @@ impl MemoryStore {
         self.inner.lock().left = Some(operations);
     }
 
-    /// Returns the disk after a power loss. Each file keeps its synced bytes, and `kept` of 255 parts of the
+    /// Returns the disk after a power loss. Each file keeps its synced bytes, and the fraction `kept / 255` of the
     /// unsynced ones.
     pub(crate) fn after_crash(&self, kept: u8) -> Self {
         let inner = self.inner.lock();

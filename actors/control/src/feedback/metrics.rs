@@ -75,10 +75,10 @@ impl FeedbackMetrics {
         self.results.with_label_values(&[verdict.name()]).inc_by(items);
     }
 
-    pub(super) fn count_receipts<'a>(&self, answers: impl IntoIterator<Item = &'a Receipt>) {
+    pub(super) fn count_receipts<'a>(&self, receipts: impl IntoIterator<Item = &'a Receipt>) {
         let mut counts = [0_u64; Disposition::ALL.len()];
-        for answer in answers {
-            let index = Disposition::ALL.iter().position(|verdict| *verdict == answer.verdict);
+        for receipt in receipts {
+            let index = Disposition::ALL.iter().position(|verdict| *verdict == receipt.verdict);
             if let Some(count) = index.and_then(|index| counts.get_mut(index)) {
                 *count += 1;
             }

@@ -14,9 +14,9 @@ use starling_raft::consensus::AppliedState;
 use super::journal;
 use super::node_log::InferenceLogInner;
 
-/// This file marks a folder whose run has succeeded. The Raft log forgets old runs, and deleted jobs.
+/// This file marks a folder whose run has succeeded, because the cluster state forgets old runs and deleted jobs.
 const ACCEPTED: &str = "accepted.mark";
-/// Longest wait for the update that a run has just succeeded.
+/// Longest wait for this node to catch up with the Raft log, which may say that a run has just succeeded.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether the predictions of one attempt are logged.
@@ -42,10 +42,9 @@ impl InferenceLogInner {
         let mut applied = self.consensus.watch_applied();
         loop {
             let seen = applied.borrow_and_update().clone();
-            let record = Arc::clone(&self);
+            let log = Arc::clone(&self);
             let state = Arc::clone(&seen.state);
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || record.classify_batches(&seen)).await
-            {
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(move || log.classify_batches(&seen)).await {
                 tracing::warn!(%error, "the predictions of a batch job cannot be marked for the inference log");
             }
             if applied.wait_for(|applied| !applied.state.resources.is_same(&state.resources)).await.is_err() {

@@ -38,7 +38,7 @@ impl InferenceLogInner {
         let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()?;
         let out = folder.path().join("rows");
         let format = AnswerFormat::Parquet;
-        let question = InferenceLogQuery {
+        let query = InferenceLogQuery {
             sql,
             format,
             out: out.clone(),
@@ -47,7 +47,7 @@ impl InferenceLogInner {
             keeps_nan: true,
             events: None,
         };
-        self.query(question, |name| name == model).await?;
+        self.query(query, |name| name == model).await?;
         Ok(LoggedCases { file: out, _folder: folder })
     }
 }

@@ -1,7 +1,8 @@
 //! Limits the disk space for copies of other nodes' tables, so that this node's own data has priority.
 //!
-//! The journal stops when only the disk's reserve is free. A copy must leave twice the reserve, and is deleted below 1.5
-//! times the reserve. The gap keeps it from being made and deleted in turn.
+//! The reserve is the amount of free disk space at which this node stops logging predictions. A copy is made only if
+//! twice the reserve stays free, and is deleted when less than 1.5 times the reserve is free. The gap between the two
+//! limits keeps a copy from being made and deleted over and over.
 
 use std::io;
 use std::path::Path;
@@ -16,8 +17,8 @@ use super::node_log::InferenceLogInner;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Checks the space for the rest of a transfer. The folder need not exist yet. `is_own`: the node restores its own
-/// tables, which need no second reserve. `check_space` itself accounts for the first.
+/// Checks the space for the rest of a transfer. The folder need not exist yet. `check_space` always keeps one reserve
+/// free. A second one is added unless `is_own`, which means that the node is restoring its own tables.
 pub(super) fn check_transfer(folder: &Path, bytes: u64, is_own: bool) -> io::Result<Result<(), DiskFull>> {
     let folder = folder.ancestors().find(|folder| folder.exists()).unwrap_or(folder);
     check_space(folder, bytes.saturating_add(if is_own { 0 } else { reserve_of(folder) }))

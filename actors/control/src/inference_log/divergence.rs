@@ -51,8 +51,9 @@ fn newest_commits(folder: &Path, choice: &TableChoice) -> io::Result<BTreeMap<St
     Ok(newest)
 }
 
-/// For a disk that is too old for [`diverged_tables`]: whether the copy was made after the node had gone back to a state
-/// without the disk's last change. `loss` must be of that node.
+/// Detects divergence when the disk's last change is so old that [`diverged_tables`] may have no commits to compare.
+/// The copy has diverged if it was made after the node had been restored to a state from before that change.
+/// `loss` must be the record of that node's data loss.
 pub(super) fn has_diverged(last_change: CopyStamp, copy: CopyStamp, loss: &Loss, now: WallTime) -> bool {
     let changed = last_change.at.as_unix_micros();
     now.as_unix_micros().saturating_sub(changed) > as_micros(shortened(COMMITS_KEPT))

@@ -1,5 +1,5 @@
 //! Keeps personal text out of drift references. A category that may be a sentence or a name is stored as a digest, and
-//! the audit log hides those that earlier releases have stored. Pure.
+//! the audit log hides those that earlier releases have stored.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ impl ReferenceColumn {
         hidden.len()
     }
 
-    /// Gives each digest the name of the current value that has it.
+    /// Turns digests back into category names, by comparing them with the digests of the `current` values.
     pub fn with_names<'a>(mut self, salt: &str, current: impl Iterator<Item = &'a String>) -> Self {
         if !self.hashed.is_empty() {
             let unnamed = current.filter(|name| !self.categories.contains_key(*name));

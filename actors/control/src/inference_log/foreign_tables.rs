@@ -47,7 +47,7 @@ impl InferenceLogInner {
         tracing::info!(folder = %folder.display(), %node, "the tables of an earlier node become its copy");
         let copy = self.copy_of(node);
         if !copy.exists() {
-            // One step, so that a crash leaves the tables in one place or the other.
+            // The folder is moved with a single rename, so that a crash leaves the tables in one place or the other.
             write_stamps(folder, stamps)?;
             fs::create_dir_all(copy.parent().unwrap_or(&copy))?;
             return fs::rename(folder, copy);

@@ -33,7 +33,7 @@ impl InferenceLogInner {
         let health = self.peers.health().borrow().clone();
         let to =
             custodian(&self.consensus.applied().state, &health, me).map_err(InferenceLogError::Failed)?;
-        // The process that writes tables skips such a file too.
+        // Skip a file whose name is not `BOOT-NUMBER`, as the process that writes tables does.
         let Some((boot, number)) = journal::number_of(segment) else { return Ok(()) };
         let content = Bytes::from(tokio::fs::read(segment).await?);
         let size_bytes = content.len() as u64;
@@ -80,7 +80,7 @@ impl InferenceLogInner {
         let mut received = chunk.len() as u64;
         file.write_all(&chunk).await.map_err(unavailable)?;
         while received < size_bytes {
-            // A call that its sender has cancelled looks like one that is complete.
+            // A stream that its sender has cancelled ends without an error, so only the size shows that it was cut off.
             let part =
                 parts.message().await?.ok_or_else(|| Status::unavailable("the rows are incomplete"))?;
             received += part.chunk.len() as u64;

@@ -1,5 +1,5 @@
 //! Gives each candidate of a ranked request its row in the inference log. Ranks and ids come from the served list, so
-//! they never depend on the tensors. Pure.
+//! they never depend on the tensors.
 
 use std::collections::HashSet;
 
@@ -14,11 +14,11 @@ use starling_tensors::ranks::ItemId;
 use super::entry::Redactor;
 use super::resolved_rules::depth;
 
-/// Maximum number of bytes that the copies of a request's own tensors may have together.
+/// Tensors that apply to the entire request are copied for each candidate. This limits the total size of the copies.
 pub(super) const REPEATED_BYTES_MAX: usize = 16 << 20;
 
-/// Adds the ranks, and the ids of the returned items. Only the best rank of an id gets its key, so that a click labels
-/// one row.
+/// Adds the ranks, and the ids of the returned items. A click finds its row by the item key, a hash of the id. If an id
+/// occurs several times, only its best-ranked row gets the key, so that a click labels one row.
 pub(super) fn add_items(logged: &mut Prediction, list: &ServedList, field: &str, redactor: &Redactor<'_>) {
     logged.ranks = vec![0; list.order.len()];
     logged.item_keys = vec![String::new(); list.order.len()];

@@ -48,7 +48,8 @@ impl LoggedOutputs {
         self.classes.values().any(|by_output| !by_output.is_empty())
     }
 
-    /// The versions that name the same classes as this one, or none. Empty if this one names none.
+    /// The versions that have the same class names as version `label`, or no class names at all. The result is empty
+    /// if version `label` itself has no class names.
     pub fn versions_like(&self, label: &str) -> Vec<String> {
         let Some(own) = self.classes.get(label).filter(|own| !own.is_empty()) else { return Vec::new() };
         self.classes

@@ -46,7 +46,8 @@ pub fn with_columns<'a, 'm>(
     all
 }
 
-/// Adds the names under which versions take a declared input of the service that they replace.
+/// A request field may be renamed before it reaches a version. If `declared` lists the name in the request, this adds
+/// the name of the version's input.
 pub(super) fn with_bound_inputs(declared: &[String], schema: &RequestSchema) -> Vec<String> {
     let bound = schema.renamings().filter(|binding| is_match(declared, &binding.service_name));
     declared.iter().chain(bound.map(|binding| &binding.input.name)).cloned().collect()

@@ -21,8 +21,8 @@ pub(super) struct LoggedFormat {
 }
 
 impl LoggedFormat {
-    /// Whether a tensor that no version has accepted would go into the column that the signature describes. Otherwise
-    /// a caller's mistake could make a column of another type, and take the input's name for good.
+    /// Whether the shape of an unvalidated tensor fits the column that the signature describes. Without this check, a
+    /// malformed request could create the input's column with the wrong type, which cannot be undone.
     pub(super) fn fits(self, shape: &[i64], rows: u32, has_packed_lists: bool) -> bool {
         match (self.depth, shape.first()) {
             (depth, _) if has_packed_lists => depth == 1,
@@ -53,20 +53,20 @@ impl ResolvedRules {
         let [drop, hash] = [&rules.drop, &rules.hash].map(|declared| names::with_columns(declared, matrices));
         let mut all = signature.inputs.iter().chain(&signature.outputs);
         let has_rows = signature.batchable || all.all(|spec| spec.shape.first() == Some(&-1));
-        let forms = |specs: &[TensorSpec]| -> LoggedFormats {
+        let formats_of = |specs: &[TensorSpec]| -> LoggedFormats {
             let known = specs.iter().map(|spec| spec.name.as_str());
             let dropped = names::matching(&drop, known.clone());
             let hashed = names::matching(&hash, known);
-            let form = |spec: &TensorSpec| LoggedFormat {
+            let format_of = |spec: &TensorSpec| LoggedFormat {
                 data_type: spec.data_type,
                 depth: depth(&spec.shape, has_rows),
                 is_dropped: dropped.contains(spec.name.as_str()),
                 is_hashed: hashed.contains(spec.name.as_str()),
             };
-            specs.iter().map(|spec| (spec.name.clone(), form(spec))).collect()
+            specs.iter().map(|spec| (spec.name.clone(), format_of(spec))).collect()
         };
-        let inputs = forms(&signature.inputs);
-        let outputs = forms(&signature.outputs);
+        let inputs = formats_of(&signature.inputs);
+        let outputs = formats_of(&signature.outputs);
         let dropped = NameSet::new(&drop);
         let hashed = NameSet::new(&hash);
         let is_hidden = |column: &String| dropped.has(column) || hashed.has(column);
@@ -106,7 +106,7 @@ impl RulesCache {
             self.0.retain(|_, (rules, routed, _)| rules.strong_count() > 0 && routed.strong_count() > 0);
         }
         let resolve = || {
-            // The version may be newer than the rules.
+            // The version may be newer than the rules, so add the names that it gives to the listed request fields.
             let [drop, hash] =
                 [&rules.drop, &rules.hash].map(|declared| names::with_bound_inputs(declared, &routed.schema));
             let extended = CaptureRules { drop, hash, ..CaptureRules::clone(rules) };

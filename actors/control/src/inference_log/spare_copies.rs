@@ -1,5 +1,5 @@
-//! Fetches the copies of running nodes again after `forget` or a lack of space has deleted them. Otherwise their rows
-//! would be on only one disk until the next query.
+//! This node keeps copies of other nodes' inference log tables. If an erasure (the `forget` command) or a lack of space
+//! deletes them, they are fetched again. Otherwise their rows would be on only one disk until the next query.
 //!
 //! Such a transfer may overlap with an erasure, which treats its result like a copy that a query has made.
 
@@ -31,7 +31,7 @@ impl SpareCopies {
         self.deleted.lock().entry(node).or_default().extend(tables);
     }
 
-    /// Also cancels a running transfer, so that no erasure waits for it.
+    /// Restarts the [`DELAY`] and cancels a running transfer, so that no erasure waits for it.
     pub(super) fn postpone(&self) {
         self.postponed.notify_one();
     }
@@ -56,7 +56,7 @@ impl InferenceLogInner {
             let _transferring = self.transferring.lock().await;
             if let Err(error) = self.renew_copy(node, &tables).await {
                 tracing::debug!(%node, %error, "cannot copy the inference log of a node again yet");
-                // Retention does not cover these files.
+                // Delete the partly transferred files, because retention would never remove their rows.
                 let _ = self.drop_incoming();
             } else {
                 self.spare_copies.deleted.lock().remove(&node);

@@ -49,8 +49,9 @@ impl TableChoice {
 
 /// The table that a file belongs to; `None` for a file outside any table.
 pub(super) fn table_of(path: &str) -> Option<&str> {
-    let labels = labels_table("");
-    let start = if path.starts_with(&labels) { labels.len() } else { 0 };
+    // A table's name ends at the first slash, not counting the prefix that all tables of labels share.
+    let labels_prefix = labels_table("");
+    let start = if path.starts_with(&labels_prefix) { labels_prefix.len() } else { 0 };
     Some(&path[..start + path[start..].find('/')?])
 }
 

@@ -20,7 +20,7 @@ pub struct CallOptions {
 impl CallOptions {
     /// Runs the checks that do not depend on the model. The error has the name of the field and the problem.
     pub fn check(&self) -> Result<(), (&'static str, String)> {
-        // A model may declare these two.
+        // The server reads `priority` and `timeout`, but a model may also have parameters with these names.
         let is_reserved = |name: &str| is_for_server(name) && !["priority", "timeout"].contains(&name);
         for (name, value) in &self.params {
             if is_reserved(name) {

@@ -1,4 +1,4 @@
-//! Decides which addresses a job may name, and which of them a node may use. Pure.
+//! Decides which addresses a job may name, and which of them a node may use.
 
 /// Begins the address of a table in a database.
 pub(super) const DATABASE: &str = "db://";
@@ -32,7 +32,7 @@ pub(super) fn check_filled(address: &str, is_written: bool) -> Result<(), &'stat
     }
     let Some((table, mut partition)) = table_and_partition(address) else { return Ok(()) };
     let has_only =
-        |text: &str, marks: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || marks.contains(it));
+        |text: &str, symbols: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || symbols.contains(it));
     if !has_only(table, "_.") || table.starts_with(|it: char| it.is_ascii_digit()) {
         return Err(
             "must name its table by letters, digits and _, which {date} does not give; use {year}{month}{day}, or a partition as in db://NAME/TABLE/dt={date}",

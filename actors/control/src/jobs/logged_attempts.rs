@@ -62,7 +62,7 @@ pub(super) fn folder_name(assignment: &Assignment, partition: u32) -> String {
     )
 }
 
-/// The prediction id of a partition's first row. It is the same in every attempt, and so is the sample.
+/// The prediction id of a partition's first row. It is the same in every attempt, so all attempts sample the same rows.
 pub(super) fn first_decision(assignment: &Assignment, partition: u32, model_id: u64) -> Decision {
     let plan = assignment.run.run.plan.map_or(0, |plan| plan.fencing_token);
     Decision {

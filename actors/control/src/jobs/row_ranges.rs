@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Number of processes that may crash on one partition. The Raft log can list the output chunks that they
-/// leave.
+/// Number of processes that may crash on one partition. Crashes split the output into more chunks, and the list of
+/// those must fit into the Raft log.
 const CRASHES_MAX: u32 = 50;
 /// Number of processes in a row that may die before the model gets a row.
 const STARTUP_CRASHES_MAX: u32 = 3;
@@ -82,20 +82,23 @@ impl RowRanges {
         // Bisects the fatal batch until one row is left. The rows before and after the batch are scored normally.
         let half = first + (end - first) / 2;
         let mut subranges = Vec::new();
-        let mut add = |from: u64, to: Option<u64>, reports_each_batch: bool, is_poison_row: bool| {
+        let normal = RowRange { reports_each_batch: false, is_poison_row: false, ..range };
+        let suspect = RowRange { reports_each_batch: true, ..normal };
+        let poison = RowRange { is_poison_row: true, ..normal };
+        let mut add = |from: u64, to: Option<u64>, template: RowRange| {
             if to.is_none_or(|to| from < to) {
-                subranges.push(RowRange { from, to, reports_each_batch, is_poison_row });
+                subranges.push(RowRange { from, to, ..template });
             }
         };
-        add(range.from, Some(first), false, false);
+        add(range.from, Some(first), normal);
         if end - first == 1 {
-            add(first, Some(end), false, true);
+            add(first, Some(end), poison);
         } else {
-            add(first, Some(half), true, false);
-            add(half, Some(end), true, false);
+            add(first, Some(half), suspect);
+            add(half, Some(end), suspect);
         }
         if range.to != Some(end) {
-            add(end, range.to, false, false);
+            add(end, range.to, normal);
         }
         self.left.extend(subranges.into_iter().rev());
         if self.crash_count >= CRASHES_MAX { Err("again and again") } else { Ok(()) }

@@ -1,5 +1,5 @@
-//! Replaces a run that needs a new plan with a new run. Output chunks are named by their run, and a paused worker may
-//! still write those of the old plan. Pure.
+//! Replaces a run that needs a new plan with a new run. The old run cannot be reused, because output chunks are named
+//! after their run, and a paused worker may still write chunks of the old plan.
 
 use jiff::Timestamp;
 use starling_domain::LogIndex;
@@ -25,7 +25,7 @@ pub(super) fn is_needed(parsed: &ParsedJob, job: &Job, stored: &StoredRun) -> bo
     if replaces {
         !parsed.runs.iter().any(has_same_output)
     } else {
-        // The rows may be in the output already.
+        // Once the commit has started, the rows may be in the output already, and a new run would add them again.
         !run.has_started_commit && run.state != RunStage::Committing
     }
 }

@@ -1,4 +1,4 @@
-//! Checks names of topics by Kafka's rules. Pure.
+//! Checks names of topics by Kafka's rules.
 
 use super::{dead_letters, locations};
 

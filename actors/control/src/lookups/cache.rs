@@ -44,7 +44,7 @@ impl RowCache {
         let mut key = fields_digest.to_le_bytes().to_vec();
         for part in id {
             key.extend(part.as_bytes());
-            // UTF-8 never has this byte.
+            // This byte separates the parts unambiguously, because it never occurs in UTF-8.
             key.push(0xff);
         }
         key

@@ -45,7 +45,7 @@ pub(super) async fn isolate<Call: Future<Output = Result<Vec<StoredRow>, CallFai
     call: impl Fn(Vec<Entity>) -> Call,
 ) -> Result<Vec<StoredRow>, String> {
     let mut calls_left = CALLS_MAX;
-    // In an outage, a server gets one further call and not dozens.
+    // Try the known good entity first, so that an outage is detected with one call instead of a whole bisection.
     if let Some(known) = known_good.as_ref()
         && entities.len() > 1
     {

@@ -95,11 +95,11 @@ impl LookupMetrics {
     pub(super) fn remove(&self, lookup: &str) {
         let _ = self.duration.remove_label_values(&[lookup]);
         let _ = self.defaults.remove_label_values(&[lookup]);
-        for (counter, words) in
+        for (counter, labels) in
             [(&self.failures, &FAILURES[..]), (&self.ids, &OUTCOMES), (&self.unusable, &REASONS)]
         {
-            for word in words {
-                let _ = counter.remove_label_values(&[lookup, *word]);
+            for label in labels {
+                let _ = counter.remove_label_values(&[lookup, *label]);
             }
         }
     }

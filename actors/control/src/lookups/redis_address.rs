@@ -88,7 +88,8 @@ impl RedisAddress {
                         "cannot switch checks off; name the server's certificate or its authority in `tls.caFile`",
                     ));
                 }
-                // The client has read `protocol`. Certificates are always checked, idle connections are checked and
+                // These options are accepted but need no action here.
+                // `info` already has `protocol`. Certificates are always checked, idle connections are checked and
                 // kept alive every two seconds, and values are decoded by the model's signature.
                 "username"
                 | "user"
@@ -101,7 +102,7 @@ impl RedisAddress {
                 | "health_check_interval"
                 | "decode_responses" => {}
                 "retry_on_timeout" if is_off => {}
-                // With a `?` that is not escaped, the name could be part of a password.
+                // Quote only a name that looks like an option. Others may be the rest of a password with a `?` in it.
                 name if name.bytes().all(|letter| letter.is_ascii_lowercase() || letter == b'_') => {
                     return Err(invalid("is not supported; remove it"));
                 }

@@ -21,7 +21,8 @@ async fn certificates(address: &RedisAddress) -> Result<Option<TlsCertificates>,
     if !matches!(address.info.addr(), ConnectionAddr::TcpTls { .. }) {
         return Ok(None);
     }
-    // Two providers are compiled in, and the crate would panic without a default. An error means that there is one.
+    // Two crypto providers are compiled in, so `redis` would panic unless one is the default. An error only means that
+    // a default is already installed.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let read = async |file: Option<&std::path::PathBuf>| match file {
         Some(file) => {
@@ -70,8 +71,8 @@ pub(super) fn announced_node(slots: &Value) -> Option<(String, u16)> {
     redis::from_redis_value_ref(host).ok().zip(redis::from_redis_value_ref(port).ok())
 }
 
-/// Returns the host and the port of the primary. Each Sentinel is queried without the credentials of the address, which
-/// one without a password would refuse, and then with them.
+/// Returns the host and the port of the primary. The Sentinels are first queried without credentials, because a
+/// Sentinel that has no password refuses them. If that fails, they are queried with the credentials of the address.
 pub(super) async fn primary(address: &RedisAddress, spec: &SentinelSpec) -> Result<ConnectionAddr, String> {
     let settings = address.info.redis_settings();
     let certificates = certificates(address).await?;

@@ -44,8 +44,8 @@ pub fn schema<Spec: JsonSchema>(kind: &str, generator: &mut SchemaGenerator) -> 
     schema
 }
 
-/// Adds to the schema of an enum that each alternative may also be a word, or have nothing after its name. For
-/// enums whose alternatives need no fields.
+/// Extends the schema of an enum so that a variant such as `exact: {}` may also be written as `exact` or `exact:`.
+/// Use it only for enums whose variants have no required fields.
 pub fn allow_keyword(schema: &mut Schema) {
     let Some(Value::Array(alternatives)) = schema.get_mut("oneOf") else { return };
     let mut words = Vec::new();

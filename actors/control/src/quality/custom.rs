@@ -31,7 +31,8 @@ pub enum Better {
 }
 
 impl Quality {
-    /// A node has no parser for SQL. `starling apply` refuses invalid SQL, and a report gives it as the reason for no value.
+    /// Checks the number and the names of the metrics, but not their SQL, because a node has no SQL parser.
+    /// `starling apply` refuses invalid SQL. If some is stored anyway, reports show its error instead of a value.
     pub(super) fn check_custom_metrics(&self) -> Result<(), FieldError> {
         if self.custom_metrics.len() > METRICS_MAX {
             return Err(invalid("customMetrics", format!("has more than {METRICS_MAX} metrics")));

@@ -1,5 +1,5 @@
 //! Decides what the outputs of a version mean: its score, its classes and its positive class. The settings come first,
-//! then the version's signature and its own names for its classes. Pure.
+//! then the version's signature and its own names for its classes.
 
 use starling_domain::models::{OutputClasses, TensorSpec};
 use starling_engine::output_ref::{Element, OutputRef, listed};
@@ -11,7 +11,7 @@ use crate::explanations::ClassLabel;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OutputSemantics {
-    /// The output with the score. There are none or several if that is not known.
+    /// The outputs that may hold the score. The score is known only if there is exactly one.
     pub(super) scores: Vec<String>,
     /// The class of each column of the score or its source; empty if only logged predictions and labels can show them.
     classes: Vec<String>,
@@ -79,7 +79,7 @@ impl OutputSemantics {
         if let [only] = &self.scores[..] { Some(only) } else { None }
     }
 
-    /// Such as `score probabilities; classes No, Yes; positive class Yes`. It asks for what is not known.
+    /// Such as `score probabilities; classes No, Yes; positive class Yes`. It also names the settings to add.
     pub fn describe(&self) -> String {
         let mut parts = vec![match &self.scores[..] {
             [] => "no score".to_owned(),

@@ -42,7 +42,7 @@ pub(super) fn from_request(
     let query = without_keys(sent, |key| {
         key == "routing_key" || key == FACTORS_REQUEST_PARAMETER || key.starts_with("starling_")
     });
-    let body = body.filter(|body| takes(format, body.form())).cloned();
+    let body = body.filter(|body| is_forwarded_unchanged(format, body.form())).cloned();
     let has_parameters = body.is_none() && matches!(format, Format::Mlflow | Format::KserveV1);
     let is_in_body =
         |name: &str| has_parameters && is_caller_parameter(name) && keys(sent).all(|key| key != name);
@@ -50,7 +50,7 @@ pub(super) fn from_request(
 }
 
 /// Whether a body of this form is forwarded unchanged. Other bodies are translated to the service's format.
-fn takes(format: Format, form: BodyForm) -> bool {
+fn is_forwarded_unchanged(format: Format, form: BodyForm) -> bool {
     match form {
         BodyForm::None => false,
         BodyForm::Unknown => true,

@@ -78,7 +78,8 @@ impl<'a> RowWriter<'a> {
     }
 }
 
-/// An integer keeps its form, also if a missing value in another row has turned its column into floats.
+/// Writes one input of one row. An integer is written as `1` and not `1.0`, even if a missing value in another row has
+/// turned its column into floats.
 fn write_cell(
     declared_type: DataType,
     shape: &[i64],

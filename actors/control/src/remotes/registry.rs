@@ -57,6 +57,7 @@ impl Remotes {
     ) -> Option<Arc<ServiceClient>> {
         let name = document.key.name.as_str();
         let mut clients = self.clients.lock();
+        // `envelope` belongs to `model`, so it must not cause the client of another model to be replaced.
         let known = clients.get(name).filter(|(revision, _)| *revision >= document.revision);
         if let Some((_, client)) =
             known.filter(|(_, client)| client.envelope == envelope || client.spec.model != model)
@@ -78,7 +79,7 @@ impl Remotes {
 }
 
 impl RemoteServices for Remotes {
-    /// The refusal does not reveal whether another model has a service of this name.
+    /// The error does not reveal whether another model has a service of this name.
     fn find(&self, model: &str, name: &str) -> Result<Arc<dyn RemoteService>, String> {
         let state = self.consensus.applied().state;
         let document = all_of::<Remote>(&state).find(|it| it.key.name.as_str() == name);

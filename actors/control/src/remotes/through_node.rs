@@ -52,7 +52,8 @@ pub fn spec_from_wire(RemoteTensor { name, datatype, shape, .. }: &RemoteTensor)
     })
 }
 
-/// `None` unless the contents fit the type and the shape. They also bound the number of rows.
+/// `None` unless the contents fit the type and the shape. Empty tensors are refused, so that the size of the
+/// contents limits the number of rows.
 pub fn input_from_wire(tensor: &RemoteTensor) -> Option<RemoteInput> {
     let input =
         RemoteInput { spec: spec_from_wire(tensor)?, has_floats: tensor.has_floats, raw: tensor.raw.clone() };

@@ -19,7 +19,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The part of the loop that differs between kinds.
 pub trait Controller: Send + Sync + 'static {
-    /// Returns the changes for the log. If this takes too long, the round is skipped.
+    /// Returns the commands to propose to the Raft log. If this takes too long, the round is skipped.
     fn reconcile(&self, state: &Arc<State>) -> impl Future<Output = Vec<ResourceCommand>> + Send;
 
     /// Completes when the controller wants another round.

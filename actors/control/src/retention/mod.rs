@@ -40,7 +40,7 @@ impl Kind for VersionRetention {
     const SINCE: FeatureLevel = FeatureLevel::new(18);
 
     fn check(&self) -> Result<(), FieldError> {
-        // A full model could take no new version, and so would never have one to delete.
+        // If `keep` were the maximum, a model at that limit would refuse new versions, and none would ever be deleted.
         if !(KEEP_MIN..VERSIONS_PER_MODEL_MAX).contains(&self.keep) {
             let problem =
                 format!("is {} and must be from {KEEP_MIN} to {}", self.keep, VERSIONS_PER_MODEL_MAX - 1);

@@ -1,6 +1,6 @@
 //! Keeps the result of a finished rollout. Request counts and streaks of verdicts live in memory, so a new
 //! evaluation of a finished rollout would find its gates inconclusive. Its report shows the last evaluation
-//! instead. Pure.
+//! instead, which is stored as a `LastLook`.
 
 use std::time::Duration;
 
@@ -62,8 +62,8 @@ pub(super) fn from_report(report: &RolloutReport, has_decided: bool, unix_us: u6
 /// remain.
 pub(super) fn restore(report: &mut RolloutReport, last: Option<&LastLook>) {
     // If the leader died right after it had decided, this node may only have an earlier evaluation.
-    let was_decided_by_look = !report.rollout.evidence.is_empty();
-    let Some(last) = last.filter(|last| last.has_decided || !was_decided_by_look) else {
+    let was_decided_by_evaluation = !report.rollout.evidence.is_empty();
+    let Some(last) = last.filter(|last| last.has_decided || !was_decided_by_evaluation) else {
         return report.gates.clear();
     };
     let plan_gates = gates_of_plan(&report.rollout.spec);
@@ -84,28 +84,28 @@ pub(super) fn restore(report: &mut RolloutReport, last: Option<&LastLook>) {
     };
     report.gates = last.gates.iter().filter_map(gate).collect();
     for version in &mut report.versions {
-        if let Some(kept) = last.versions.iter().find(|kept| kept.ordinal == version.version.get()) {
-            restore_counts(version, kept);
+        if let Some(saved) = last.versions.iter().find(|saved| saved.ordinal == version.version.get()) {
+            restore_counts(version, saved);
         }
     }
 }
 
 /// Counts that nodes still have are more complete, because they include the requests after the last
 /// evaluation.
-fn restore_counts(version: &mut VersionReport, kept: &Version) {
-    if kept.requests > version.requests {
-        version.requests = kept.requests;
-        version.errors = kept.errors;
-        version.latency_p50 = kept.latency_p50_ns.map(Duration::from_nanos);
-        version.latency_p99 = kept.latency_p99_ns.map(Duration::from_nanos);
+fn restore_counts(version: &mut VersionReport, saved: &Version) {
+    if saved.requests > version.requests {
+        version.requests = saved.requests;
+        version.errors = saved.errors;
+        version.latency_p50 = saved.latency_p50_ns.map(Duration::from_nanos);
+        version.latency_p99 = saved.latency_p99_ns.map(Duration::from_nanos);
     }
     let counted = version.copies.map_or(0, |copies| copies.compared + copies.errors);
-    if kept.copies_compared + kept.copies_errors > counted {
+    if saved.copies_compared + saved.copies_errors > counted {
         let copies = version.copies.get_or_insert_default();
-        copies.compared = kept.copies_compared;
-        copies.agreed = kept.copies_agreed;
-        copies.errors = kept.copies_errors;
-        copies.dropped = kept.copies_dropped;
+        copies.compared = saved.copies_compared;
+        copies.agreed = saved.copies_agreed;
+        copies.errors = saved.copies_errors;
+        copies.dropped = saved.copies_dropped;
     }
 }
 

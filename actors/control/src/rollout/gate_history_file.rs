@@ -46,7 +46,7 @@ impl GateHistoryFile {
     ) -> io::Result<()> {
         let changes = changes.encode_length_delimited_to_vec();
         let path = self.folder.join(CHANGES);
-        // After a failure, the next call writes everything.
+        // If a write fails, `take` leaves `remaining` at 0, so the next call writes a full snapshot.
         self.remaining = match std::mem::take(&mut self.remaining).checked_sub(changes.len()) {
             Some(left) => {
                 File::options().append(true).create(true).open(path)?.write_all(&changes).map(|()| left)?

@@ -17,11 +17,12 @@ struct SliceCounts {
     rewards: RewardTotals,
 }
 
-/// A slice is evaluated this long after its last reward may come, so that all have reached the log.
+/// A slice is evaluated this long after the deadline for its rewards, so that all of them have reached the Raft log.
 const SETTLING_MICROS: u64 = 3_000_000;
 
-/// Like [`with_missing`] for an A/B test, which counts requests in the cells of their rewards. A cell counts the larger
-/// number, because a killed node loses counts. The rewards of a guardrail without `missing` are returned as they are.
+/// Like [`with_missing`] for an A/B test, which counts requests in the cells of their rewards. A killed node loses
+/// request counts, so a cell may have more rewards than requests, and then keeps all of them.
+/// The rewards of a guardrail without `missing` are returned as they are.
 pub fn with_missing_by_unit(
     rollout: &Rollout,
     missing: MissingReward,
@@ -68,7 +69,7 @@ fn default_rewards(count: i64, missing: MissingReward) -> RewardTotals {
 }
 
 /// Returns the rewards of the primary metric, with the missing ones added. Decisions whose rewards may still
-/// come are left out, even if they have one: quick rewards are not like the others.
+/// come are left out, even if they have one: counting only the quick rewards would bias the result.
 pub fn with_missing(
     rollout: &Rollout,
     missing: MissingReward,

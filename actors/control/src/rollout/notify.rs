@@ -1,5 +1,5 @@
-//! Messages about rollouts for webhooks and contacts: promotion, rollback, hold, and arms that are taken out. Pure,
-//! except that it looks up the plan of a past run. A contact is a notification channel. A held rollout is stopped until
+//! Messages about rollouts for webhooks and contacts: promotion, rollback, hold, and arms that are taken out.
+//! A contact is a notification channel. A held rollout is stopped until
 //! a user decides how it continues. A run is one execution of a rollout.
 
 use std::collections::BTreeMap;

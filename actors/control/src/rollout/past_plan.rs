@@ -56,7 +56,7 @@ pub(super) async fn past_plan(
 
 enum PlanSearchResult {
     Plan(Box<RolloutSpec>),
-    /// A plan before the gap may be that of an earlier run.
+    /// Part of the history is missing. The search must stop, because a plan before the gap may be of an earlier run.
     Gap(HistoryGap),
     Nothing,
 }

@@ -17,8 +17,8 @@ use starling_serving::routing::routing_table::VersionId;
 /// A version must be missing for this long. So a node that restarts, or whose report is late, does not cause
 /// a rollback.
 pub const GONE_AFTER: Duration = Duration::from_secs(3);
-/// Shortest time between two updates. One update serves all rollouts, but each rollout has its own
-/// evaluations.
+/// Shortest time between two updates. One update covers all rollouts, so it need not be repeated for the evaluation
+/// of each rollout.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The versions that are missing.
@@ -102,9 +102,9 @@ impl MissingVersions {
         let mut gone = LostVersions::new();
         for ordinal in rollout.versions() {
             let missed = self.missed.get(&VersionId { model_id: model.id, ordinal });
-            let is_over =
+            let has_timed_out =
                 |missed: &&Missed| at.saturating_duration_since(missed.since) >= missed.timeout(rollout);
-            if let Some(missed) = missed.filter(is_over) {
+            if let Some(missed) = missed.filter(has_timed_out) {
                 gone.insert(ordinal, missed.reason.clone());
             }
         }

@@ -62,7 +62,7 @@ async fn measure(
         .flatten()
         .map(ToString::to_string)
         .collect();
-    // The candidate may have been trained on earlier predictions.
+    // Use only predictions since the rollout started, because the candidate may have been trained on earlier ones.
     let from_unix_us = i64::try_from(rollout.started_wall.as_unix_micros()).unwrap_or(i64::MAX);
     let model = rollout.spec.model.to_string();
     let response =

@@ -6,7 +6,7 @@ use starling_statistics::bandits::{ArmRewards, BanditError, InitialPrior};
 use starling_statistics::experiment::{Direction, ValueKind};
 use starling_statistics::sums::{Fixed, Moments};
 
-/// Returns the metric of a reward. If the plan defines no reward, any number is one, and more is better.
+/// Returns the metric of a reward. If the plan defines no reward, any number is valid, and higher is better.
 pub fn metric_of(reward: Option<&Reward>) -> ValueKind {
     let Some(reward) = reward else {
         return ValueKind::Unbounded { direction: Direction::HigherIsBetter };
@@ -52,8 +52,8 @@ pub fn oriented(reward: &Reward, rewards: &ArmRewards) -> Result<ArmRewards, Ban
     Ok(flipped)
 }
 
-/// Converts a value of a plan to the numbers that rewards are counted in. A value that does not fit is
-/// refused with the plan; here it would become the largest that fits.
+/// Converts a plan's value from millionths to the fixed-point format of rewards. A value out of range is clamped,
+/// although a plan with such a value is refused earlier.
 pub fn fixed(micro: Micro) -> Fixed {
     let value = micro.0 as f64 / 1e6;
     Fixed::from_f64(value.clamp(-Fixed::MAGNITUDE_MAX, Fixed::MAGNITUDE_MAX)).unwrap_or(Fixed::ZERO)

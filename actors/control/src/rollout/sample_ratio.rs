@@ -1,9 +1,9 @@
 //! Compares the number of units that each arm of an A/B test has got with the number that it should have, for the
-//! sample-ratio check. Pure. A unit is the entity that an experiment randomizes, such as a user. Its hash selects a
+//! sample-ratio check. A unit is the entity that an experiment randomizes, such as a user. Its hash selects a
 //! bucket, and each arm owns ranges of buckets.
 //!
-//! A unit counts only in the arm in which it first appeared. New units are compared with the buckets from
-//! which none had come before: each arm should get as many of them as it owns. So the same units may come
+//! A unit counts only in the arm in which it first appeared. An arm's expected share of the new units is its share of
+//! the buckets in which no unit has been seen yet. So the same units may come
 //! again after the weights have changed, without being counted twice.
 
 use roaring::RoaringBitmap;

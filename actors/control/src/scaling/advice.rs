@@ -1,4 +1,4 @@
-//! Estimates how many more nodes or replicas would end the rejections of a model. Pure.
+//! Estimates how many more nodes or replicas would stop a model from rejecting requests for lack of capacity.
 
 use starling_domain::{Model, NodeId, State};
 use starling_proto::peer::NodeReport;

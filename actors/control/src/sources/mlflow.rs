@@ -74,7 +74,7 @@ impl RegisteredModel {
             let reason = format!("version {version} of {} is {status} in MLflow", self.name);
             return Err(SourceError::Unavailable(reason));
         }
-        // Each registry counts from 1 for each name, and again after a model was deleted.
+        // A version number is not unique: it starts at 1 for each registry and name, and again after a deletion.
         let fingerprint = identity::fingerprint([
             registry.base.as_str().trim_end_matches('/'),
             servers.workspace.as_str(),

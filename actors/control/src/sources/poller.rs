@@ -10,7 +10,8 @@ use super::{FileLayout, ModelSource, ResolvedSource, SourceConfig, SourceError, 
 /// The number of quiet periods after which a model that keeps changing is an error.
 const PERIODS_MAX: usize = 5;
 
-/// Remembers the names of a graph's external data, so that the graph is not downloaded for each poll.
+/// An ONNX file (the graph) may keep its weights in external data files. The poller remembers their names, so that the
+/// graph is not downloaded for each poll.
 #[derive(Debug, Clone, Default)]
 pub struct Poller {
     /// The fingerprint of the graph alone.

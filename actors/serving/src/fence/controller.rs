@@ -17,8 +17,9 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a proposal that was not accepted, and longest pause in any case.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Watches the log forever, and proposes steps while this node is the leader. If a leader dies in between,
-/// its successor finds the same steps again, and first waits for the leases that it does not know of.
+/// Watches the Raft log forever, and proposes steps while this node is the leader. If a leader dies in between,
+/// its successor finds the same steps again, but first waits until the leases that the old leader may have granted
+/// have expired. A lease lets a node serve fenced routes for a limited time.
 pub async fn run(consensus: Consensus, lease_reports: Arc<LeaseReports>) {
     let mut status = consensus.watch_status();
     let mut applied = consensus.watch_applied();
@@ -51,9 +52,9 @@ pub async fn run(consensus: Consensus, lease_reports: Arc<LeaseReports>) {
         if let Some((_, leads_since)) = leading {
             let is_member = |node| state.members.get(node).is_some();
             lease_reports.retain(|node, report| is_member(node) || now < report.at + LEASE_EXPIRED_AFTER);
-            let words = lease_reports.reports();
+            let reports = lease_reports.reports();
             let input =
-                FenceInput { state: &state, words: &words, departures: &departures, leads_since, now };
+                FenceInput { state: &state, words: &reports, departures: &departures, leads_since, now };
             let steps = if is_still_settled { FenceSteps::default() } else { plan(&input, &mut seen) };
             settled = seen.is_empty().then(|| Arc::clone(&state));
             for command in steps.commands {

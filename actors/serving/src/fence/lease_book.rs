@@ -19,7 +19,7 @@ const OBSTACLES_MAX: usize = 1_024;
 pub struct LeaseReport {
     /// Time at which the report arrived. The node's lease counts from an earlier moment.
     pub at: Instant,
-    /// The node routes by the log up to this entry.
+    /// The node's routing table reflects the Raft log up to this entry.
     pub routed_index: LogIndex,
     /// Ids of the fenced models for which the node cannot reach every version, each with the reason.
     pub obstacles: BTreeMap<u64, String>,

@@ -48,7 +48,8 @@ impl Inference {
                     *id,
                 )
             };
-            // Only the last version is checked at each change, and all of them once more at the end.
+            // One awaited version is enough to keep waiting, so only the end of the list is checked at each change.
+            // Once the list is empty, all loaded versions are checked again.
             while awaited.last().is_some_and(|last| !is_awaited(last)) {
                 awaited.pop();
             }
@@ -93,6 +94,7 @@ fn awaits_successor(
     let mut staying = health.available();
     staying.remove(&this_node);
     let will_load = |node_id: &NodeId| {
+        // Older releases do not recognize a stopping node, so they would not load its versions.
         let knows_stopping =
             state.members.get(*node_id).is_some_and(|node| node.max_feature_level >= IDLE_SINCE);
         knows_stopping

@@ -36,7 +36,7 @@ impl RowDefaults {
 }
 
 impl RowGroup {
-    /// All rows of a request that needs no lookups. `None` if it cannot be divided into so many.
+    /// All rows of a request that needs no lookups. `None` if it cannot be split into `rows` rows.
     pub(crate) fn all(request: ModelInferRequest, rows: usize) -> Option<Self> {
         Some(Self {
             request: RequestRows::new(request, rows)?,
@@ -60,7 +60,8 @@ impl RowGroup {
 }
 
 impl FeatureStores {
-    /// Leaves out the rows that cannot get their inputs, and counts the defaults of the others.
+    /// Adds the `fetched` values to the rows, and groups the rows by schema. Rows that cannot get their inputs are left
+    /// out, and the defaults of the others are counted in the metrics.
     pub(crate) async fn fill_rows(
         &self,
         request: ModelInferRequest,

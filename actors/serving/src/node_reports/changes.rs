@@ -1,5 +1,5 @@
 //! Delta-encodes reports against the counts that the leader already has, so that an idle node's reports do
-//! not grow with the number of models that ever had requests. Pure.
+//! not grow with the number of models that ever had requests.
 //!
 //! A node sends changes only after the leader has confirmed the report before. After a lost report or answer,
 //! after an election, and to a leader of an older release, it sends everything.

@@ -1,4 +1,4 @@
-//! Tracks which webhook notifications were sent: all up to a log entry, except a few that are still being
+//! Tracks which webhook notifications were sent: all up to a Raft log entry, except a few that are still being
 //! retried. The leader knows this, the other nodes learn it from the responses to their reports, and every
 //! node stores it in files.
 
@@ -44,7 +44,7 @@ impl NotifiedMark {
             let (index, position) = line.split_once(' ')?;
             Some(UnsentNotification { index: index.parse().ok()?, position: position.parse().ok()? })
         });
-        // Later notifications are found in the log.
+        // Notifications after `through` need not be listed, because they are read from the Raft log again.
         let unsent = unsent.filter(|unsent| unsent.index <= through).collect();
         Self { progress: watch::Sender::new(NotifyProgress { through, unsent }), file: file.to_owned() }
     }
@@ -86,8 +86,7 @@ impl NotifiedMark {
         self.advance(NotifyProgress { through: answer.webhooks_told_through, unsent: unsent.collect() });
     }
 
-    /// Writes each change to disk, forever. Notifications that were not written before a crash are sent
-    /// again.
+    /// Writes each change to disk, forever. If a crash loses some progress, those notifications are sent again.
     pub async fn persist(self: Arc<Self>) {
         let mut changes = self.progress.subscribe();
         changes.mark_changed();
@@ -103,7 +102,7 @@ impl NotifiedMark {
     }
 }
 
-/// Writes the list first. In the other order, a crash could leave an entry that neither file names, and it
+/// Writes `unsent` before `through`. In the other order, a crash could leave an entry that neither file names, and it
 /// would never be sent.
 fn write(file: &Path, progress: &NotifyProgress) -> io::Result<()> {
     atomic_file::replace(&unsent_file(file), |mut file| {

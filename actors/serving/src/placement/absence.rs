@@ -1,4 +1,4 @@
-//! Lists the nodes that should have a version but do not, and the reasons. Pure.
+//! Lists the nodes that should have a version but do not, and the reasons.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Chooses the nodes that load a version. Pure, and based only on the replicated state and the cluster's health, so that
+//! Chooses the nodes that load a version. This depends only on the replicated state and the cluster's health, so that
 //! every node computes the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -71,8 +71,8 @@ impl AssignmentCache {
 
 /// All members, or none while one is too old to publish its capacity or to place by it.
 fn capacity_publishers(state: &State) -> Vec<&Member> {
-    let all_do = state.members.iter().all(|member| member.max_feature_level >= CAPACITIES_SINCE);
-    if all_do { state.members.iter().map(|member| -> &Member { member }).collect() } else { Vec::new() }
+    let all_publish = state.members.iter().all(|member| member.max_feature_level >= CAPACITIES_SINCE);
+    if all_publish { state.members.iter().map(|member| -> &Member { member }).collect() } else { Vec::new() }
 }
 
 /// The memory budget of each candidate node, in bytes. Empty unless every candidate has published one.
@@ -83,8 +83,8 @@ pub(super) fn budgets(state: &State, candidates: &[NodeId]) -> BTreeMap<NodeId, 
     members.map(budget).collect::<Option<_>>().unwrap_or_default()
 }
 
-/// A version that needs a GPU gets only nodes that have one. If no candidate has, all remain, so that their attempts
-/// to load it report the reason.
+/// A version that needs a GPU gets only nodes that have one. If no candidate has a GPU, all are returned, so that
+/// their failed attempts to load the version tell the user what is missing.
 fn capable_nodes(
     model: &Model,
     ordinal: Ordinal,

@@ -1,5 +1,5 @@
 //! The memory that versions take, and whether they fit into a budget together. Placement and each node decide by
-//! these functions. Pure.
+//! these functions.
 
 use std::cmp::Reverse;
 
@@ -29,7 +29,8 @@ pub(super) fn footprint(version: &Version, measured: Option<u64>) -> Footprint {
 }
 
 /// The size by which a node may refuse a version that is ready. It comes from the Raft log alone, so a restart does
-/// not change it. Earlier releases admitted a version by its files, and what they served must keep loading.
+/// not change it. Earlier releases recorded no `shared_bytes`, and admitted a version by the size of its files.
+/// That size is still used for such versions, so that they keep loading after an upgrade.
 pub(super) fn binding_footprint(version: &Version) -> Footprint {
     match version.shared_bytes {
         Some(_) => footprint(version, None),

@@ -1,5 +1,4 @@
 //! Decides whether a load fits into this node's memory for models, and which versions are evicted for it.
-//! Pure.
 
 use std::collections::HashMap;
 
@@ -68,6 +67,7 @@ pub(super) fn claim(
     mut waiting: Vec<(MemoryPriority, Footprint)>,
     (priority, footprint): (MemoryPriority, Footprint),
 ) -> Result<(), u64> {
+    // A smaller `MemoryPriority` is a higher priority.
     waiting.retain(|(other, _)| *other < priority);
     waiting.sort_unstable_by_key(|(priority, _)| *priority);
     for (_, earlier) in waiting {
@@ -83,7 +83,7 @@ pub(super) fn claim(
 pub(super) enum EvictionOrder {
     /// The version has no traffic. A newer version is more likely to be needed for a rollback.
     Spare(Ordinal),
-    /// The version has an idle time, and was last used at this time.
+    /// The version may be unloaded when it is idle, and was last used at this time.
     Idle(Instant),
     Unloading,
     /// The version is being loaded, or a push or a request waits for it.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use starling_proto::peer::node_report::Machine;
 use tokio::time::Instant;
 
-/// Evictions free their memory within this time.
+/// Exceeding the budget is reported only after this long, so that evictions have time to free memory.
 const OVER_BUDGET_MIN: Duration = Duration::from_secs(10);
 /// A load counts as a reload if the version has been evicted within this time.
 const RELOAD_WITHIN: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! Derives from the cluster's health which nodes get versions, and which of them this node cannot reach. Pure.
+//! Derives from the cluster's health which nodes get versions, and which of them this node cannot reach.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Orders versions by their priority for memory, from the replicated state alone. Pure. A version is unloaded after its
+//! Orders versions by their priority for memory, from the replicated state alone. A version is unloaded after its
 //! idle time without requests.
 
 use starling_domain::placement::MEMORY_RANKS_SINCE;
@@ -10,9 +10,9 @@ use crate::routing::idle_time::has_traffic;
 /// The highest priority comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
-    /// The version has traffic, and no idle time or a rollout. It is never unloaded for lack of memory.
+    /// The version has traffic, and either has no idle time or is in a rollout. It is never evicted.
     Fixed,
-    /// The version has no traffic and no idle time, but some nodes would not load it again on request.
+    /// The version has no traffic and no idle time, but stays because older releases would not reload it on request.
     Kept,
     /// The version is being pushed.
     Pushed,

@@ -23,7 +23,8 @@ pub enum EraseFilter<'a> {
 }
 
 impl Inference {
-    /// Returns the decisions whose records were removed. A record has only what all rows of its request share.
+    /// Returns the decisions whose records were removed. A record holds only data that all rows of its request share,
+    /// so erasing only some of the rows does not remove it.
     pub fn remove_decision_records(&self, model: &str, unwanted: EraseFilter<'_>) -> Vec<Decision> {
         let is_unwanted = |record: &DecisionRecord| match unwanted {
             EraseFilter::Before(time) => record.arrived_unix_micros < time,
@@ -79,7 +80,7 @@ impl Inference {
         examples.remove(|example| example.live.key.model.as_str() == model && is_unwanted(example))
     }
 
-    /// Descriptions and counts stay. Returns the number of quotations.
+    /// The descriptions and counts of the errors are kept. Returns the number of removed quotations.
     pub fn remove_error_quotations(&self, model: &str, unwanted: EraseFilter<'_>) -> usize {
         fn texts(error: &ErrorText) -> impl Iterator<Item = &str> {
             [error.text.with_quotation(), error.text.traceback().unwrap_or_default()].into_iter()

@@ -26,8 +26,8 @@ pub fn is_retried(code: Code) -> bool {
     !matches!(code, InvalidArgument | FailedPrecondition | OutOfRange | Internal | Unknown | Unimplemented)
 }
 
-/// Converts an error so that a stream waits for a service that is down. Converting it earlier would make a
-/// peer repeat the call.
+/// For a stream's request (one with a `group`), turns the outage of a remote service into `Unavailable`, which the
+/// stream retries. Converting it earlier would make a peer repeat the call.
 pub(super) fn for_caller(error: InferError, context: &RequestContext<'_>) -> InferError {
     let waits = context.group.is_some() && error.run_fault() == Some(RunFault::Outage);
     if waits { InferError::Unavailable(error.to_string()) } else { error }
@@ -76,7 +76,7 @@ impl OpenRecord<'_> {
         answer: Result<&NodeResponse, &InferError>,
     ) -> Result<(), InferError> {
         let Self { mut count, decision, log_entry, lists, facts, is_directed } = self;
-        // The next attempt replaces this one.
+        // A request that its stream will send again is not recorded, because the next attempt will be.
         let will_be_retried =
             |error: &InferError| facts.context.group.is_some() && is_retried(grpc_code(error));
         if answer.is_err_and(will_be_retried) {

@@ -43,6 +43,7 @@ impl InferenceInner {
             .inspect_err(|error| self.error_texts.log(&routed, context.request_id, &logged_id, error))?;
         let version = retried_on.as_ref().unwrap_or(&routed.version);
         let model = routed.model.model.name.as_str();
+        // `underived` counts the requests and replies of remote services that cannot be fully converted to tensors.
         if facts.body.is_some_and(|body| body.is_partial && (reply.is_some() || !body.unread.is_empty())) {
             self.underived.count_request(model);
         }

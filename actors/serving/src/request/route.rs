@@ -17,7 +17,7 @@ use crate::scheduling::admission::AdmissionPermit;
 /// Longest wait of a node that has just started until it has caught up with the cluster. Only then does it
 /// report a model as unknown.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Maximum number of requests that may wait for that, or for a version that no node has loaded. Further ones
+/// Maximum number of requests that may wait for the catch-up, or for a version that no node has loaded. Further ones
 /// are refused.
 pub(crate) const WAITERS_MAX: usize = 1_024;
 
@@ -37,7 +37,7 @@ impl InferenceInner {
         if let Some(epoch) = context.min_epoch {
             Box::pin(self.wait_for_epoch(epoch, context.deadline)).await?;
         }
-        let (routed, may_rely) = match self.route_by_table(request, context, context.arrived) {
+        let (routed, is_reliable) = match self.route_by_table(request, context, context.arrived) {
             Err(_) => {
                 Box::pin(self.wait_until_caught_up(context.deadline)).await?;
                 // The table is checked again even without a wait: the node may have caught up since the first
@@ -46,7 +46,7 @@ impl InferenceInner {
             }
             Ok(routed) => routed,
         };
-        if may_rely {
+        if is_reliable {
             return Ok((permit, routed));
         }
         let routed = Box::pin(self.route_without_lease(request, context)).await?;
@@ -73,9 +73,9 @@ impl InferenceInner {
             routed.record_assignment(|| self.consensus.log_time_at(at));
         }
         // A request that names a version gets it, whatever the weights are.
-        let may_rely =
+        let is_reliable =
             routed.model.fence.is_none() || !requested.version.is_empty() || table.lease.covers(at);
-        Ok((routed, may_rely))
+        Ok((routed, is_reliable))
     }
 
     pub(super) async fn wait_for_epoch(

@@ -14,7 +14,7 @@ use starling_tensors::missing::FRACTION_PARAMETER;
 use crate::register_metrics::RegisterMetrics;
 
 const VISIBLE_FOR: Duration = Duration::from_mins(10);
-/// Further models are only counted.
+/// Maximum number of mismatches that are remembered. Further ones are only counted.
 const DISPLAYED_MAX: usize = 64;
 const REQUEST: &str = "request";
 const RESPONSE: &str = "response";

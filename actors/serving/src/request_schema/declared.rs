@@ -36,7 +36,8 @@ pub struct DeclaredFields {
     pub ranking: Option<RankRules>,
     /// See [`super::RequestSchema::has_service`].
     pub has_service: bool,
-    /// The versions whose manifests declare a service. Their FP32 columns are read as FP64, and rounded only for the others.
+    /// The labels of the versions that call a remote service. Their FP32 columns are read as FP64, so that the service
+    /// gets all digits. The values are rounded to FP32 only for local versions.
     pub remote_labels: Vec<String>,
     pub envelope: Option<Envelope>,
 }
@@ -100,7 +101,7 @@ pub fn spec(state: &State, kind: &str, name: &str) -> Option<Value> {
     document.get_mut("spec").map(Value::take)
 }
 
-/// Whether a document that declares fields was added, changed or deleted since an older state, or the feature level.
+/// Whether, since `older`, the feature level changed or a document that declares fields was added, edited or deleted.
 pub(crate) fn have_changed(state: &State, older: &State) -> bool {
     state.cluster.feature_level != older.cluster.feature_level
         || !state.resources.is_same(&older.resources) && !revisions(state).eq(revisions(older))

@@ -12,8 +12,8 @@ use starling_proto::inference::model_infer_request::InferInputTensor;
 use super::RequestSchema;
 
 impl RequestSchema {
-    /// Renames each tensor to its matching field. If the request has that field already, another version's
-    /// spelling stays.
+    /// Renames each tensor to its matching field. A tensor keeps its name if another version spells an input that way
+    /// and the request already has a tensor for the matching field.
     pub(crate) fn correct_names(&self, request: &mut ModelInferRequest) {
         for index in 0..request.inputs.len() {
             let name = &request.inputs[index].name;

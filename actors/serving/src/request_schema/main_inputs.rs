@@ -11,8 +11,8 @@ use super::{DeclaredFields, RequestSchema};
 pub struct MainInputs {
     /// The inputs are this many fields, from the start of the schema.
     pub field_count: usize,
-    /// The matrix that the version accepts, if the fields list its columns. Its width is open if another version with
-    /// traffic has another one.
+    /// The matrix that the version accepts, if the fields list its columns. Its width is -1 (any) if another version
+    /// with traffic takes a different width.
     pub matrix: Option<TensorSpec>,
     /// Whether the version itself names the columns of its matrix. It is then the first matrix of the schema.
     pub has_column_names: bool,
@@ -44,7 +44,7 @@ impl MainInputs {
                 matrix.shape = vec![-1, -1];
             }
         }
-        // If callers cannot send an input, their values are the keys for looking it up.
+        // If an input must come from a feature store, callers send lookup keys, so unnamed values go to no input.
         let mut bound = declared.lookups.iter().flat_map(|lookup| &lookup.inputs);
         let needs_key = bound.any(|input| !input.is_overridable && main.knows_input(&input.name));
         let required: Vec<&TensorSpec> = main.inputs.iter().filter(|input| !input.optional).collect();

@@ -1,4 +1,4 @@
-//! The rules by which a model ranks the items of a request. Pure.
+//! The rules by which a model ranks the items of a request.
 
 use serde::Deserialize;
 use starling_domain::models::{OutputClasses, Signature, TensorSpec};
@@ -36,7 +36,7 @@ impl ServedList {
 /// Lengths in the request decide nothing, because a user's vector can be as long as the list.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ItemAxis {
-    /// The version takes batches.
+    /// The version takes batches, so every tensor has a row for each item.
     #[default]
     InAll,
     /// The declared first axis of the score.
@@ -84,8 +84,8 @@ impl RankRules {
         })
     }
 
-    /// A `rank` that an earlier release has accepted keeps its score as a last resort, so that no request fails after an
-    /// upgrade.
+    /// Like [`Self::score_in`], but if the score is unclear, falls back to the only output with one float per row.
+    /// Earlier releases ranked by that output, and their models must keep working after an upgrade.
     pub fn served_score_in(
         &self,
         outputs: &[TensorSpec],

@@ -27,11 +27,11 @@ impl RequestSchema {
         for indexes in by_letters.values() {
             for &field_index in indexes {
                 let name = |index: usize| self.fields[index].name.as_str();
-                let is_separate = |other: &usize| {
+                let never_used_together = |other: &usize| {
                     !takes.iter().any(|takes| takes(name(field_index)) && takes(name(*other)))
                 };
                 let others = Vec::from_iter(
-                    indexes.iter().copied().filter(|other| *other != field_index).filter(is_separate),
+                    indexes.iter().copied().filter(|other| *other != field_index).filter(never_used_together),
                 );
                 self.spellings.extend((!others.is_empty()).then_some((field_index, others)));
             }

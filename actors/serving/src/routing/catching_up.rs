@@ -15,7 +15,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Catching up ends permanently. A node that later loses its quorum continues with the state that it has.
+/// Once a node has caught up, it always counts as caught up. If it later loses its quorum, it uses the state it has.
 #[derive(Debug, Default)]
 pub struct CatchUpState {
     caught_up: watch::Sender<bool>,
@@ -35,7 +35,7 @@ impl CatchUpState {
     }
 
     /// Asks the leader for the end of the log, and waits until the table has reached it. Then idles forever.
-    /// The commit index that this node itself knows is as old as the last heartbeat before it stopped.
+    /// This node's own commit index cannot be used, because it dates from the last heartbeat before it stopped.
     pub async fn run(self: Arc<Self>, consensus: Consensus, routing: Arc<RoutingFeed>) {
         while let Err(reason) = catch_up(&consensus, &routing).await {
             tracing::debug!(%reason, "this node has not caught up with the cluster yet");

@@ -1,4 +1,4 @@
-//! Decides after how long without a request a version is unloaded. Pure.
+//! Decides after how long without a request a version is unloaded.
 
 use std::sync::Arc;
 use std::time::Duration;

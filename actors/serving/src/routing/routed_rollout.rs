@@ -1,5 +1,5 @@
 //! A rollout that owns a route, prepared for requests: the enrollment, the salts for assigning arms, and the names of
-//! the arms. Pure. A unit is what an experiment assigns to an arm, such as a user.
+//! the arms. A unit is what an experiment assigns to an arm, such as a user.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ pub struct RoutedRollout {
     pub started_at: LogIndex,
     /// Whether the stable version answers when another one fails.
     pub retries_on_stable: bool,
-    /// Whether the stable version serves requests while a feature store fails that only another version needs. In an
-    /// A/B test or a bandit its rewards would count for that version's arm.
+    /// Whether the stable version takes over a candidate's requests while a feature store that only the candidate needs
+    /// is down. A/B tests and bandits allow this only with `retries_on_stable`, as the candidate would get the rewards.
     pub serves_in_outage: bool,
     /// Whether a gate compares the latencies of versions that share the traffic now.
     pub compares_latency: bool,

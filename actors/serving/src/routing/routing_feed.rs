@@ -1,4 +1,4 @@
-//! Keeps the routing table up to date with the log that this node has applied.
+//! Keeps the routing table up to date with the Raft log entries that this node has applied.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

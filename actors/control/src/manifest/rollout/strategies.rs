@@ -47,8 +47,8 @@ struct Step {
     gates: Option<Vec<GateForm>>,
 }
 
-/// Declares the fields for shadow traffic. Its duration has one name in the strategy, and another in
-/// `validate`.
+/// Declares a struct with the fields for shadow traffic. `$hold` names the duration field, which is `for` in the
+/// `shadow` strategy, and `shadow` in `blueGreen.validate`.
 macro_rules! copies {
     ($(#[$doc:meta])* $name:ident, $hold:ident) => {
         $(#[$doc])*

@@ -29,8 +29,8 @@ pub(super) fn defer(input: &PlanInput<'_>, decided: StepDecision) -> StepDecisio
     let (RolloutCommand::RollBack { step } | RolloutCommand::Quarantine { step, .. }) = command else {
         return StepDecision::waiting(decided.next.what, loads);
     };
-    let nothing_answers = input.rollout.versions().iter().all(|version| input.absent.contains_key(version));
-    if nothing_answers || absent.iter().all(|(_, availability)| **availability == Availability::InPlace) {
+    let are_all_absent = input.rollout.versions().iter().all(|version| input.absent.contains_key(version));
+    if are_all_absent || absent.iter().all(|(_, availability)| **availability == Availability::InPlace) {
         return decided;
     }
     let reason = format!("{}; the rollback waits for {}", step.reason, loads.join(" and "));

@@ -1,5 +1,5 @@
 //! Holds a rollout whose candidate declines clearly more requests than the stable version. Declined requests are not
-//! errors, so no gate sees them, and only a user knows whether the new rule is intended. A held rollout is stopped
+//! errors, so no gate sees them, and only a user knows whether they are intended. A held rollout is stopped
 //! until a user decides how it continues.
 
 use starling_domain::rollouts::RolloutPhase;

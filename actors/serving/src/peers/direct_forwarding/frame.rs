@@ -1,4 +1,4 @@
-//! Frames, each with a length, a kind, the id of the request and a protobuf message. Pure.
+//! Frames, each with a length, a kind, the id of the request and a protobuf message.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;

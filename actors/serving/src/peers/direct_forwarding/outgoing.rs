@@ -13,7 +13,7 @@ use starling_raft::peers::peer_stream::PeerStream;
 use tokio::io::{AsyncWrite, WriteHalf};
 use tokio::sync::Notify;
 
-/// Number of queued bytes above which the connection counts as clogged.
+/// Number of queued bytes above which the connection counts as congested.
 const CONGESTED_BYTES: usize = 4 << 20;
 const FRAMES_PER_WRITE: usize = 32;
 
@@ -47,7 +47,7 @@ impl FrameQueue {
 pub(super) struct FrameWriter {
     pub queue: Arc<FrameQueue>,
     half: WriteHalf<PeerStream>,
-    /// TLS may hold back the end of a frame that has left the queue.
+    /// Whether a flush is unfinished. It must be resumed even if the queue is empty, because TLS may still buffer data.
     is_flushing: bool,
 }
 

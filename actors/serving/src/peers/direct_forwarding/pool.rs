@@ -52,7 +52,7 @@ impl DirectPool {
         let mut slots = self.cores.get(core)?.lock();
         match slots.get(&node_id) {
             Some(PoolSlot::Open(client)) if !client.is_closed() => return Some(Arc::clone(client)),
-            // The task that keeps the connection will close it in a moment.
+            // The connection is still opening, or has just closed. In both cases its task will update the slot.
             Some(PoolSlot::Opening | PoolSlot::Open(_)) => return None,
             Some(PoolSlot::Closed { until }) if Instant::now() < *until => return None,
             Some(PoolSlot::Closed { .. }) | None => {}
@@ -85,18 +85,18 @@ impl DirectPool {
         let (client, mut connection) =
             match DirectClient::open(&address, self.peers.tls(), self.peers.identity(), node_id).await {
                 Ok(opened) => opened,
-                Err(over) => return over,
+                Err(reason) => return reason,
             };
         if let Some(slots) = self.cores.get(core) {
             slots.lock().insert(node_id, PoolSlot::Open(Arc::clone(&client)));
         }
-        let over = tokio::select! {
+        let reason = tokio::select! {
             biased;
-            over = client.run(&mut connection) => over,
+            reason = client.run(&mut connection) => reason,
             // A node that is dead, paused or behind a broken link does not close the connection.
             () = peer.load.lost.cancelled() => CloseReason::Gone,
         };
-        client.end(&over);
-        over
+        client.end(&reason);
+        reason
     }
 }

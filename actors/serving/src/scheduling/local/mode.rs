@@ -1,5 +1,5 @@
 //! Decides once, at load, whether a version runs locally (on the thread that received the request) or on dedicated
-//! threads, from the times measured then. Pure. A moving average of runs would make the decision flip, because the same
+//! threads, from the times measured then. A moving average of runs would make the decision flip, because the same
 //! model takes ten times as long for a large batch as for one row.
 
 use std::time::Duration;

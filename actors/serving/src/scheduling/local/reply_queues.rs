@@ -95,7 +95,7 @@ pub(crate) struct RunReplies {
 }
 
 impl RunReplies {
-    /// `home` is the core that sent the request, if it was one. Answers for this thread itself or for no core
+    /// `home` is the core that sent the request, if a core sent it. Answers for this thread itself or for no core
     /// are sent at once.
     pub(crate) fn add(
         &mut self,
