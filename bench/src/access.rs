@@ -64,7 +64,7 @@ fn parse_header(text: &str) -> Result<(HeaderName, HeaderValue), BenchError> {
         Some((HeaderName::try_from(name.trim()).ok()?, HeaderValue::try_from(value).ok()?))
     });
     parsed.ok_or_else(|| {
-        // The value may be a token.
+        // Quote only the name, because the value may be a secret token.
         let name = text.split_once(['=', ':']).map_or("", |(name, _)| name);
         BenchError::Usage(format!(
             "'{name}…' is not a header; write NAME=VALUE, such as authorization='Bearer …'"

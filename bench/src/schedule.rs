@@ -1,4 +1,4 @@
-//! Computes the intended send times of an open loop. Pure: it never reads a clock, so a server that stalls
+//! Computes the intended send times of an open loop. It never reads a clock, so a server that stalls
 //! cannot slow it down.
 
 use std::time::Duration;

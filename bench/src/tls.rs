@@ -1,4 +1,4 @@
-//! TLS settings for connections to a server: trusted authorities, and the protocol inside.
+//! TLS settings for connections to a server: trusted authorities, and the HTTP version offered by ALPN.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,13 +23,13 @@ impl ClientTls {
     /// the authorities of this machine. Fails if the file is invalid, or if the machine trusts no authority.
     pub fn new(protocol: LoadProtocol, authorities: Option<(&Path, &[u8])>) -> Result<Self, BenchError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let refused = |reason: String| BenchError::Usage(format!("TLS cannot be used: {reason}"));
+        let usage_error = |reason: String| BenchError::Usage(format!("TLS cannot be used: {reason}"));
         let builder = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .map_err(|error| refused(error.to_string()))?;
+            .map_err(|error| usage_error(error.to_string()))?;
         let builder = match authorities {
             Some((file, pem)) => builder.with_root_certificates(read(file, pem)?),
-            None => builder.with_native_roots().map_err(|error| refused(error.to_string()))?,
+            None => builder.with_native_roots().map_err(|error| usage_error(error.to_string()))?,
         };
         Ok(Self::from_config(protocol, builder.with_no_client_auth()))
     }
@@ -61,16 +61,16 @@ impl ClientTls {
 }
 
 fn read(file: &Path, pem: &[u8]) -> Result<RootCertStore, BenchError> {
-    let refused = |reason: String| {
+    let usage_error = |reason: String| {
         BenchError::Usage(format!("{} has no certificates to trust, as PEM: {reason}", file.display()))
     };
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(pem) {
-        let certificate = certificate.map_err(|error| refused(error.to_string()))?;
-        roots.add(certificate).map_err(|error| refused(error.to_string()))?;
+        let certificate = certificate.map_err(|error| usage_error(error.to_string()))?;
+        roots.add(certificate).map_err(|error| usage_error(error.to_string()))?;
     }
     if roots.is_empty() {
-        return Err(refused("it is empty".to_owned()));
+        return Err(usage_error("it is empty".to_owned()));
     }
     Ok(roots)
 }

@@ -72,7 +72,7 @@ fn find(paths: &TestPaths) -> Result<PathBuf> {
 }
 
 /// Command for a binary. An unpacked package has its templates in its own folder, but looks for them in the
-/// system's.
+/// system's. If they are missing there, it runs in a mount namespace with its own folder bound to `/usr/share`.
 fn command(binary: &Path) -> Command {
     let share = binary.ancestors().nth(2).map(|usr| usr.join("share"));
     let Some(share) = share else { return Command::new(binary) };

@@ -35,7 +35,7 @@ impl JobFault {
         [Self::KillWorker, Self::KillNode, Self::KillLeader, Self::PauseNode, Self::CutOff, Self::KillAll];
 }
 
-/// Causes the fault, and waits until all nodes have the same log again.
+/// Causes the fault, and waits until all nodes have the same Raft log again.
 pub async fn inject(cluster: &mut TestCluster, fault: JobFault, random: &mut StdRng) -> Result<()> {
     let victim = random.random_range(0..3);
     match fault {

@@ -30,7 +30,7 @@ pub async fn send_rewards(targets: Targets, mut rewards: mpsc::Receiver<SentRewa
         let items = batch.drain(..).map(item).collect();
         let request = RecordRequest { items, wait_counted: false };
         let answer = record(&targets, &mut node, &request).await?;
-        accepted += answer.results.iter().filter(|result| is_taken(result.verdict())).count() as u64;
+        accepted += answer.results.iter().filter(|result| is_accepted(result.verdict())).count() as u64;
         node += 1;
     }
     Ok(accepted)
@@ -65,6 +65,6 @@ fn item(reward: SentReward) -> FeedbackItem {
     }
 }
 
-fn is_taken(verdict: FeedbackVerdict) -> bool {
+fn is_accepted(verdict: FeedbackVerdict) -> bool {
     matches!(verdict, FeedbackVerdict::Recorded | FeedbackVerdict::Stored | FeedbackVerdict::Duplicate)
 }

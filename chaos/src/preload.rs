@@ -61,7 +61,7 @@ impl Preload {
         self.write(node, CLOCK_OFFSET, &seconds.to_ne_bytes())
     }
 
-    /// Makes each `fsync` of the node take this long. Calls that already wait follow a change.
+    /// Makes each `fsync` of the node take this long. The new delay also applies to calls that already wait.
     pub fn delay_syncs(&self, node: usize, delay: Duration) -> Result<()> {
         self.write(node, SYNC_OFFSET, &milliseconds(delay).to_ne_bytes())
     }

@@ -46,7 +46,7 @@ impl TestPaths {
         Ok(Self { binary, onnxruntime, models: root.join("tests/models/digits"), checkout: root.to_owned() })
     }
 
-    /// The weak model, exported with a ZipMap.
+    /// The less accurate digit model, whose output goes through ONNX's `ZipMap` operator.
     pub fn digits_v1(&self) -> PathBuf {
         self.models.join("digits-v1.onnx")
     }
@@ -61,7 +61,7 @@ impl TestPaths {
         self.checkout.join("examples")
     }
 
-    /// The strong model, with plain tensors.
+    /// The more accurate digit model, whose outputs are plain tensors.
     pub fn digits_v2(&self) -> PathBuf {
         self.models.join("digits-v2.onnx")
     }

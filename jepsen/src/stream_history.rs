@@ -17,7 +17,7 @@ pub struct StreamEvent {
     pub key: String,
 }
 
-/// Result of the check. The fields hold numbers of messages.
+/// Result of the check. `answered` is a count, and the lists identify messages by their numbers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StreamVerdict {
     answered: usize,

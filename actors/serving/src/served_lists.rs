@@ -1,6 +1,6 @@
 //! Remembers which items this node has returned for the requests that a rollout has assigned, so that a click on
-//! another item earns no reward. A write to disk for each request would cost more than this check is worth. A decision
-//! is the routing of one request; its id is the prediction id.
+//! another item earns no reward. The lists are only in memory, because a disk write for each request would cost too
+//! much. A `Decision` records how one request was routed; its id is the prediction id.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +75,7 @@ impl ServedLists {
         }
     }
 
-    /// `None` if the list is not known. Counts the click.
+    /// Whether the response had the item with this fingerprint; `None` if its list is not known. Counts the click.
     pub(crate) fn has_served(&self, decision: &Decision, item: u32) -> Option<bool> {
         let shard = is_hash_assigned(decision).then(|| self.shard(decision).lock())?;
         let origin = |decision: &Decision| -> (NodeId, u32) { (decision.node, decision.boot) };

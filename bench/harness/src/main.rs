@@ -12,7 +12,7 @@ use anyhow::Context;
 use clap::{Parser, Subcommand};
 use starling_bench::figures;
 
-// This is the node's allocator, so that echo server and generator are not slower because of theirs.
+// The same allocator as in a node, so that the echo server and the load generator are at no disadvantage.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

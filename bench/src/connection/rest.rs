@@ -34,6 +34,7 @@ impl RestConnection {
         match self.sender.take() {
             None => tokio::time::sleep(RECONNECT_PAUSE).await,
             Some(sender) => match exchange(sender, request).await {
+                // The server may have closed the idle connection, so retry below on a new one.
                 Err(Failure::NotStarted(_)) => {}
                 result => return self.keep_connection(result),
             },

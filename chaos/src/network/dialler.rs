@@ -44,7 +44,7 @@ impl Directory {
                 return Dialler::Node(node);
             }
             sightings += 1;
-            // The socket is still open, so the first search did not miss it because it was being closed.
+            // One search can miss the owner if the socket closes meanwhile. Seeing the socket again rules that out.
             if sightings == 2 {
                 return Dialler::Stranger;
             }

@@ -1,4 +1,4 @@
-//! Kills and restarts three nodes while they found a cluster together. In the end there must be a single
+//! Kills and restarts three nodes while they bootstrap a cluster together. In the end there must be a single
 //! cluster.
 
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use crate::report::ChaosReport;
 use crate::site::TestPaths;
 
 const KILLS: u32 = 4;
-/// Founding takes a few hundred milliseconds, so some kills occur during it.
+/// Bootstrapping takes a few hundred milliseconds, so some kills occur during it.
 const KILL_WITHIN: Duration = Duration::from_millis(700);
 
 /// Runs the scenario. The same seed kills the same nodes after the same pauses.
@@ -22,9 +22,9 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = TestCluster::empty(paths, ClusterConfig::patient())?;
     let ports = [cluster.free_ports(0)?, cluster.free_ports(1)?, cluster.free_ports(2)?];
-    let seeds: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer)).collect();
+    let peer_addresses: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer)).collect();
     let args: Vec<String> =
-        ["--bootstrap-expect", "3", "--join", &seeds.join(",")].iter().map(|arg| (*arg).to_owned()).collect();
+        ["--bootstrap-expect", "3", "--join", &peer_addresses.join(",")].iter().map(|arg| (*arg).to_owned()).collect();
     for ports in ports {
         cluster.add_as(ports, &args).await?;
     }

@@ -1,4 +1,4 @@
-//! Adds a node to a cluster that has purged the beginning of its log. The node must install a snapshot, and
+//! Adds a node to a cluster that has purged the beginning of its Raft log. The node must install a snapshot, and
 //! reach the same state.
 
 use anyhow::Result;

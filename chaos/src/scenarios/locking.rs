@@ -1,5 +1,6 @@
 //! Gives an open cluster a secret by two rolling restarts, and later replaces it by changing a file three
-//! times, all under traffic. No request may fail, and a node without the secret must not be admitted.
+//! times, all under traffic. No request may fail, and a node without the secret must not be admitted. A cluster is
+//! open while it has no secret, and locked once its nodes require one of each other.
 
 use std::path::Path;
 

@@ -32,7 +32,7 @@ use crate::{digits, wait};
 const RESOURCES_FEATURE_LEVEL: u32 = 8;
 /// Longest time until there is a new leader.
 pub const FAILOVER_LIMIT: Duration = Duration::from_secs(15);
-/// Longest time until all nodes have the same log.
+/// Longest time until all nodes have the same Raft log.
 pub const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 /// Longest time that a node may take to end after SIGTERM.
 pub const STOP_LIMIT: Duration = Duration::from_secs(40);
@@ -41,7 +41,7 @@ pub const STOP_LIMIT: Duration = Duration::from_secs(40);
 const LIGHT_LOAD: LoadConfig =
     LoadConfig { workers_per_node: 2, pause: Duration::from_millis(3), draw: ImageOrder::InTurn };
 
-/// Starts three nodes that serve the strong digit model, with moderate traffic.
+/// Starts three nodes that serve the more accurate digit model, with moderate traffic.
 async fn serving_three(paths: &TestPaths, config: ClusterConfig, phase: &str) -> Result<(TestCluster, Load)> {
     let mut cluster = TestCluster::start(paths, config, 3).await?;
     cluster.serve_digits("v2", &paths.digits_v2()).await?;

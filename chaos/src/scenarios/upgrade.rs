@@ -1,5 +1,5 @@
 //! Upgrades a cluster node by node from an older build, under predictions and writes, and then gives it a
-//! secret. No request may fail, and all nodes must compute the same state from the log after each step.
+//! secret. No request may fail, and all nodes must compute the same state from the Raft log after each step.
 
 use std::path::Path;
 
@@ -16,8 +16,8 @@ use crate::wait;
 /// Upgrades from the binary `older` to that of `paths`.
 pub async fn run(paths: &TestPaths, older: &Path) -> Result<ChaosReport> {
     let older = std::path::absolute(older)?;
-    let old_site = TestPaths { binary: older, ..paths.clone() };
-    let (mut cluster, load) = serving_three(&old_site, ClusterConfig::patient(), "steady").await?;
+    let old_paths = TestPaths { binary: older, ..paths.clone() };
+    let (mut cluster, load) = serving_three(&old_paths, ClusterConfig::patient(), "steady").await?;
     let mut report = ChaosReport::default();
     load.phase("rolling upgrade");
     for index in 0..3 {
@@ -38,8 +38,8 @@ pub async fn run(paths: &TestPaths, older: &Path) -> Result<ChaosReport> {
             for (successor, build) in [(0, "new"), (1, "old")] {
                 hand_over(&mut cluster, successor, build, &mut report).await?;
                 add_and_remove_voters(&mut cluster).await?;
-                let kept = cluster.leader(SETTLE_LIMIT).await? == successor;
-                report.check(format!("the {build} build changes the voters"), "3, 5, 3".to_owned(), kept);
+                let leads = cluster.leader(SETTLE_LIMIT).await? == successor;
+                report.check(format!("the {build} build changes the voters"), "3, 5, 3".to_owned(), leads);
                 check_digests_equal(&mut cluster, &mut report).await?;
             }
         }
@@ -102,7 +102,7 @@ async fn hand_over(
     cluster.settled(SETTLE_LIMIT).await
 }
 
-/// Two nodes join, because the number of voters stays odd. They lose their votes one at a time.
+/// Adds two nodes, and removes them one at a time. One alone would get no vote, as the voter count stays odd.
 async fn add_and_remove_voters(cluster: &mut TestCluster) -> Result<()> {
     let admin = cluster.admin()?;
     let added = [cluster.add(&[]).await?, cluster.add(&[]).await?];

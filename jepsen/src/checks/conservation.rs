@@ -30,6 +30,7 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
             nodes.contains(&request.node) && request.returned_ns >= *from && request.called_ns <= *until
         })
     };
+    // The number of requests with this outcome that the cluster must have counted.
     let must_count = |outcome| {
         history.requests.iter().filter(|request| request.outcome == outcome && !may_be_lost(request)).count()
             as u64
@@ -38,10 +39,10 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     let min_count = min_errors + must_count(RequestOutcome::Answered);
     let mut violations = Vec::new();
     for CountReading { at_ns, source, requests, errors, is_final, error } in &history.counts {
-        let mut invalid =
+        let mut report =
             |what: String| violations.push(Violation { at_ns: *at_ns, what: format!("the {source} {what}") });
         if !error.is_empty() {
-            invalid(format!("could not be read: {error}"));
+            report(format!("could not be read: {error}"));
             continue;
         }
         let sent = || history.requests.iter().filter(|request| request.called_ns <= *at_ns);
@@ -53,10 +54,10 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
         for (name, counted, min_count, max_count) in bounds {
             match counted {
                 Some(counted) if counted > max_count => {
-                    invalid(format!("has {counted} {name}, and there were at most {max_count}"))
+                    report(format!("has {counted} {name}, and there were at most {max_count}"))
                 }
                 Some(counted) if *is_final && counted < min_count => {
-                    invalid(format!("has {counted} {name}, and at least {min_count} must count"));
+                    report(format!("has {counted} {name}, and at least {min_count} must count"));
                 }
                 _ => {}
             }

@@ -60,8 +60,8 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     )
 }
 
-/// The time by which each node had reported no problem, and a write had shown that exactly these nodes are
-/// members with the same state.
+/// The time by which each node had reported no problem, and a verification had found the expected number of
+/// members, all with the same state digest.
 pub fn healed_ns(history: &RunHistory, fault: &FaultEvent) -> Option<u64> {
     let ended_ns = fault.ended_ns?;
     let members = fault.members_afterwards();

@@ -20,14 +20,14 @@ pub(super) fn check(history: &RunHistory) -> CheckResult {
     let mut violations = Vec::new();
     for fault in history.faults.iter().filter(|fault| fault.must_be_reported()) {
         let Some((from_ns, until_ns)) = fault.span_ns() else { continue };
-        let during = history
+        let calls_during_fault = history
             .statuses
             .iter()
             .filter(|status| status.called_ns >= from_ns && status.returned_ns <= until_ns);
-        let during: Vec<&StatusEvent> = during.collect();
+        let calls_during_fault: Vec<&StatusEvent> = calls_during_fault.collect();
         let answers_before = answers;
         for &node in fault.members.iter().filter(|node| fault.is_running(**node)) {
-            let calls = || during.iter().filter(|status| status.node == node);
+            let calls = || calls_during_fault.iter().filter(|status| status.node == node);
             let late_calls = || calls().filter(|status| status.called_ns - from_ns >= NOTICE_BOUND_NS);
             answers += late_calls().filter(|status| status.error.is_empty()).count();
             let mut report = |status: &StatusEvent, what: String| {

@@ -17,7 +17,7 @@ use crate::event::{DeployEvent, HistoryEvent, ModelRole};
 use crate::history::RunHistory;
 
 const PAUSE: Duration = Duration::from_secs(4);
-/// Older versions are deleted.
+/// Number of the newest versions that remain when old ones are deleted.
 const VERSIONS_KEPT: usize = 2;
 
 /// Never returns.

@@ -22,7 +22,7 @@ const PREDICTION_LIMIT: Duration = Duration::from_secs(10);
 /// The pause between two requests of a client is random, up to this time.
 const PAUSE_MAX: Duration = Duration::from_millis(1_200);
 /// The longest pause for models that stay loaded on every node, where little can go wrong.
-const CALM_PAUSE_MAX: Duration = Duration::from_secs(4);
+const ALWAYS_LOADED_PAUSE_MAX: Duration = Duration::from_secs(4);
 const REWARD_PAUSE: Duration = Duration::from_secs(2);
 
 /// Requests predictions of one model from one node. A failed request is not repeated.
@@ -36,7 +36,7 @@ pub(super) async fn run(
     request.model_name = shared.model_name(role);
     let pause_max = match role {
         ModelRole::Deployed | ModelRole::OneReplica => PAUSE_MAX,
-        ModelRole::Everywhere | ModelRole::Bandit => CALM_PAUSE_MAX,
+        ModelRole::Everywhere | ModelRole::Bandit => ALWAYS_LOADED_PAUSE_MAX,
     };
     while node.is_active() {
         let called_ns = shared.recorder.now_ns();

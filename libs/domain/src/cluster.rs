@@ -20,7 +20,7 @@ pub struct Cluster {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClusterCommand {
-    /// Founds the cluster. It is the first command of every log.
+    /// Founds the cluster. It is the first command of every Raft log.
     Found {
         /// Chosen by the node that initialises the cluster.
         cluster_id: ClusterId,

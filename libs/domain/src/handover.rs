@@ -54,8 +54,8 @@ pub struct Handovers {
     pub(crate) last_inherited: WallTime,
     /// The oldest first.
     losses: Arc<VecDeque<Loss>>,
-    /// For each model that was logging at the time of a loss, the log index since which it did. Its tables
-    /// outlive its resource, which may be deleted and created again.
+    /// For each model that was logging at the time of a loss, the Raft log index at which its logging began. It is
+    /// stored here because the logged rows outlive the `Capture` resource, which may be deleted and created again.
     logging_since: OrdMap<ResourceName, LogIndex>,
 }
 

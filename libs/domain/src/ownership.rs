@@ -2,7 +2,7 @@
 //!
 //! A change of weights moves as few buckets as possible: the total-variation distance between the old and the
 //! new weights. A version that shrinks gives up only its surplus, and one that grows keeps all its buckets. A
-//! ramp therefore nests: a client that was in the 5 % is also in the 25 %.
+//! client that gets a version at a weight of 5 % therefore still gets it at 25 %.
 //!
 //! Each change may split intervals further. Ordinary changes merge as many as they split: 1,000 random
 //! changes of 4 arms stay below 200 intervals. If a table exceeds [`INTERVALS_MAX`] all the same, it is
@@ -97,8 +97,8 @@ impl OwnershipTable {
         let mut freed = freed.into_iter().filter(|(start, end)| start < end);
         let mut current = freed.next();
         for (owner, weight) in weights {
-            let has = kept.iter().find(|(named, _)| named == owner).map_or(0, |(_, count)| *count);
-            let mut wanted = weight.get() - has;
+            let kept_count = kept.iter().find(|(named, _)| named == owner).map_or(0, |(_, count)| *count);
+            let mut wanted = weight.get() - kept_count;
             while wanted > 0 {
                 let Some((start, end)) = current else { break };
                 let take = wanted.min(end - start);

@@ -1,7 +1,7 @@
 //! Opens and runs models: ONNX, Python, tree ensembles and text models. It knows nothing of the cluster, so nodes,
 //! workers and `starling run` use the same code.
 
-// `testing.rs` names this crate as the other crates do.
+// Lets `testing.rs` refer to this crate as `starling_engine`, as other crates do.
 #[cfg(test)]
 extern crate self as starling_engine;
 

@@ -1,5 +1,5 @@
 //! Names an output, or one element of each of its rows: `probabilities`, `probabilities[2]` or `probabilities[fraud]`.
-//! All settings that name an element take these forms. Pure.
+//! All settings that name an element take these forms.
 
 /// Prefix of a class that would otherwise be read as a position.
 const CLASS_PREFIX: &str = "class=";
@@ -32,7 +32,7 @@ pub enum ElementError {
 }
 
 impl<'a> OutputRef<'a> {
-    /// An output with exactly the written name wins. Both names may contain brackets.
+    /// If an output is named exactly `written`, no element is split off. Output and class names may contain brackets.
     pub fn parse(written: &'a str, is_output: impl Fn(&str) -> bool) -> Self {
         let without_element = Self { output: written, element: None };
         let Some(rest) = written.strip_suffix(']') else { return without_element };
@@ -65,7 +65,7 @@ impl<'a> OutputRef<'a> {
     }
 }
 
-/// Writes the element of this class.
+/// Formats a reference to a class, such as `probabilities[fraud]` or `probabilities[class=2]`.
 pub fn by_class(output: &str, class: &str) -> String {
     let needs_prefix = class.parse::<i64>().is_ok() || class.starts_with(CLASS_PREFIX);
     format!("{output}[{}{class}]", if needs_prefix { CLASS_PREFIX } else { "" })

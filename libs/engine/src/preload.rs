@@ -39,7 +39,7 @@ fn load(path: &Path, flags: c_int) -> Result<(), String> {
         libloading::Error::DlOpen { source } => source.to_string(),
         other => other.to_string(),
     })?;
-    let _stays = ManuallyDrop::new(library);
+    let _never_unloaded = ManuallyDrop::new(library);
     Ok(())
 }
 

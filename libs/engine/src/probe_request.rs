@@ -1,4 +1,4 @@
-//! Creates a request that shows whether a version works. Pure.
+//! Creates a request that shows whether a version works, called a probe.
 
 use bytes::Bytes;
 use starling_domain::Signature;
@@ -9,7 +9,7 @@ use super::tensor::check::{CheckedInput, CheckedRequest, InputData};
 
 /// Maximum number of elements of an input. Larger inputs would cost more than the probe is worth.
 const ELEMENTS_MAX: usize = 1 << 20;
-const NUMBER: f32 = 0.5;
+const FLOAT_VALUE: f32 = 0.5;
 /// Size of the largest client request that is kept as a probe.
 const SAMPLE_BYTES_MAX: usize = 1 << 20;
 
@@ -48,7 +48,7 @@ fn input(spec: &TensorSpec) -> Option<CheckedInput> {
 fn contents(data_type: DataType, elements: usize) -> Bytes {
     let value = match data_type {
         DataType::Bytes => Scalar::Text("a"),
-        float if float.is_float() => Scalar::Float(NUMBER.into()),
+        float if float.is_float() => Scalar::Float(FLOAT_VALUE.into()),
         _ => Scalar::Integer(0),
     };
     value.to_element(data_type).unwrap_or_default().repeat(elements).into()

@@ -77,7 +77,7 @@ fn sizes(root: &Path, leaders: &BTreeSet<i32>) -> HashMap<i32, u64> {
         Some(field(&String::from_utf8_lossy(&read(pid, file)?), name)? as u64 * 1024)
     };
     let group_memory = |pids: &[i32]| {
-        // Forked workers share most of their pages. The kernel takes longer to divide these among them.
+        // Forked workers share most of their pages. PSS divides these among them, but is slower to read than RSS.
         let proportional_bytes = |pid| (pids.len() > 1).then(|| bytes(pid, "smaps_rollup", "Pss:"))?;
         pids.iter()
             .filter_map(|pid| proportional_bytes(*pid).or_else(|| bytes(*pid, "status", "VmRSS:")))

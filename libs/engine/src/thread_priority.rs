@@ -74,13 +74,13 @@ async fn on_its_own_thread<T: Send + 'static>(
     // The thread ends with the work, because only the administrator can make a thread less nice again.
     // `spawn_blocking` waits for it, so a node that stops waits for the work as well.
     let on_its_own_thread = move || {
-        let giving_way = move || {
+        let work_at_priority = move || {
             if let Err(error) = priority.apply() {
                 tracing::warn!(%error, "cannot lower the priority of background work");
             }
             work()
         };
-        thread::scope(|scope| scope.spawn(giving_way).join()).unwrap_or_else(|panic| resume_unwind(panic))
+        thread::scope(|scope| scope.spawn(work_at_priority).join()).unwrap_or_else(|panic| resume_unwind(panic))
     };
     tokio::task::spawn_blocking(on_its_own_thread).await
 }

@@ -94,6 +94,7 @@ fn try_rows(
             alone.push(columns);
         }
         let mut influence = RowInfluence::Absent;
+        // Compare each row's result alone, in a batch of copies of itself, and in a batch with the other rows.
         let together = run(&(0..count).collect::<Vec<_>>());
         for (row, alone) in alone.iter().enumerate() {
             influence = match (&together, run(&vec![row; count])) {

@@ -62,7 +62,7 @@ impl Reason {
         Self { description: change(self.description), quoting: self.quoting.map(&change), ..self }
     }
 
-    /// The description, with a pointer to the quotation if there is one. The caller has logged that.
+    /// The description, with a hint to read the logs if there is a quotation. The caller must have logged it.
     pub fn pointing_to_log(&self) -> String {
         match self.quoting {
             Some(_) => format!("{self}; `starling logs` has the details"),

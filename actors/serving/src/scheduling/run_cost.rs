@@ -1,6 +1,6 @@
 //! Decides how many rows a run may have beyond the batch size that was measured at load. A pandas model takes about as
 //! long for one row as for a hundred, so each further run costs a lot. Real runs correct the measurement, which a busy
-//! machine may have disturbed. Pure.
+//! machine may have disturbed. Does no I/O.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub(crate) enum TimingScope {
     /// Runs of this many rows take at least this time. The run may have been ended early, because no caller
     /// waited for it any more.
     AtLeast(usize),
-    /// No other runs: the generated input of a probe does not show how long requests take.
+    /// The time applies to no other run: the generated input of a probe does not show how long requests take.
     Nothing,
 }
 
@@ -90,12 +90,12 @@ impl RunCost {
         let per_row =
             if self.further_rows > 0.0 { self.further_time / self.further_rows } else { self.one_row };
         let fixed = (self.one_row - per_row).max(0.0);
-        let time = (fixed * FIXED_COSTS_MAX)
+        let time_for_rows = (fixed * FIXED_COSTS_MAX)
             .min(fixed.max(ROWS_TIME_MAX.as_secs_f64()))
             .min(self.max_run_time.as_secs_f64() * RUN_TIME_SHARE_MAX);
         let trusted = (self.largest_measured.max(self.largest_real) * GROWTH_MAX).min(MAX_BATCH_MAX as usize);
         // The cast saturates if rows cost nothing.
-        let rows = ((time / per_row) as usize).min(trusted).max(1);
+        let rows = ((time_for_rows / per_row) as usize).min(trusted).max(1);
         let unsplit_rows = (1 << rows.ilog2()).max(self.measured_rows);
         let joined = (self.largest_real * 2).next_power_of_two().clamp(self.measured_rows, unsplit_rows);
         RowLimits { joined, unsplit: unsplit_rows }

@@ -37,7 +37,7 @@ impl WatchSignal {
     }
 
     /// Called after each check. Returns whether another one is needed; if not, the next request calls the
-    /// callback. `busy` means that requests are still inside, however long ago they arrived.
+    /// callback. `busy` means that requests are still in flight, however long ago they arrived.
     pub(crate) fn needs_check(&self, busy: bool) -> bool {
         let was_requested = self.state.swap(CHECKED, SeqCst) == REQUESTED;
         was_requested || busy || self.state.compare_exchange(CHECKED, NONE, SeqCst, SeqCst).is_err()

@@ -1,5 +1,5 @@
 //! Recent requests of the whole cluster, by version and by node. They expire only by age. Times are on the clock of
-//! [`super::holder`]. Pure.
+//! [`super::holder`]. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::routing::routing_table::VersionId;
 pub(super) struct ClusterWindows {
     /// The time of the first update.
     pub started: Option<Duration>,
-    /// Requests up to this time may be missing: a table was full, or a leader had to begin without a copy.
+    /// Requests up to this time may be missing: a table was full, or a leader began without the earlier counts.
     pub missing_until: Option<Duration>,
     by_version: Tiers<VersionId>,
     by_node: Tiers<NodeId>,
@@ -37,8 +37,8 @@ impl ClusterWindows {
         self.by_node.add(at, now, &BTreeMap::from([(node, node_total)]));
     }
 
-    /// One window. `members` has the nodes that are listed, each with the time since which it is known. With
-    /// `only_model`, the versions of other models are left out.
+    /// Returns the window of length `over` that ends at `now`. `members` has the nodes to list, each with the time
+    /// since which it is known. With `only_model`, the versions of other models are left out.
     pub(super) fn read(
         &self,
         now: Duration,

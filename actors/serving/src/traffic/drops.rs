@@ -1,5 +1,5 @@
 //! Detects that a full table has dropped traffic counts, so that rollouts and alerts do not act on incomplete data.
-//! Pure.
+//! A copy is a request duplicated for a shadow version, and a unit is a subject of an A/B test, such as a user.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ pub(super) const CONTINUE_FOR: Duration = Duration::from_secs(10);
 /// The counts that the full tables of all nodes have left out.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Drops {
-    /// Stages that began at this log index or before lack requests or copies. 0 if there are none.
+    /// Rollout stages that began at or before this Raft log index have incomplete counts. 0 if no stage has.
     pub through_index: u64,
     /// A table of any kind is still full.
     pub are_continuing: bool,

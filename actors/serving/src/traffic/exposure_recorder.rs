@@ -32,7 +32,7 @@ struct ExposureState {
     listener: Option<Listener>,
 }
 
-/// A leader. With another `boot`, it may have lost the units that were sent before.
+/// A leader. If its `boot` has changed, it may have lost the units that were sent before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Listener {
     pub node: NodeId,
@@ -60,7 +60,7 @@ impl ExposureRecorder {
         }
     }
 
-    /// Units that the node does not know yet, as many as fit into one report.
+    /// Units that the leader `node` has not confirmed yet, as many as fit into one report.
     pub fn unsent_to(&self, node: NodeId, state: &State) -> Vec<WireExposures> {
         self.collect();
         let mut kept = self.kept.lock();

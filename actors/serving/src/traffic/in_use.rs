@@ -1,5 +1,5 @@
-//! Decides which versions' traffic counts are still needed. Pure. A cell holds a version's counts at one route
-//! revision, and its merged cell those of all older revisions.
+//! Decides which versions' traffic counts are still needed. A cell holds a version's counts at one route
+//! revision, and its merged cell holds those of all older revisions.
 //!
 //! All cells of a deleted version are freed. So is the merged cell of a version that has no newer cell, and that no
 //! route, shadow or active rollout names.
@@ -12,7 +12,7 @@ use crate::routing::routing_table::VersionId;
 
 pub struct InUse<'a> {
     state: &'a State,
-    /// The last log entry that `state` reflects.
+    /// The last Raft log entry that `state` reflects.
     pub(super) index: u64,
     models: HashMap<u64, &'a Model>,
     in_rollouts: Vec<VersionId>,

@@ -20,7 +20,7 @@ pub(crate) struct Ledgers {
     /// Requests that named their version, matched a rule or took no part in the rollout.
     pub directed: Ledger<TrafficCell>,
     pub shadows: Ledger<ShadowCell>,
-    /// Only windows need these.
+    /// Waiting times in queues. They are only used for the windows of recent traffic.
     pub queues: Ledger<QueueCell>,
 }
 
@@ -63,7 +63,7 @@ impl Ledgers {
         }
     }
 
-    /// The counts of each version that has had requests since an earlier reading.
+    /// How much each version's counts have grown since `before`. Versions without new requests are left out.
     pub(crate) fn since(&self, before: &Self) -> ByVersion {
         // Counts move between the cells of a version when its old epochs are merged.
         let mut changed: BTreeMap<VersionId, (WindowCounts, WindowCounts)> = BTreeMap::new();
@@ -109,7 +109,7 @@ impl Ledgers {
     /// Merges old epochs and frees unused cells, in counts that no node reports any more.
     pub(crate) fn tidy(&mut self, stages: &StageStarts, in_use: &InUse<'_>) {
         fn tidy<C: Counts>(ledger: &mut Ledger<C>, stages: &StageStarts, in_use: &InUse<'_>) {
-            // An epoch that is newer than the state may belong to a stage that it does not know.
+            // An epoch that is newer than the cluster state may belong to a rollout stage that `stages` lacks.
             if ledger.cells().all(|(key, _)| key.epoch <= in_use.index) {
                 ledger.fold_old_epochs(stages);
             }

@@ -51,12 +51,12 @@ impl ExampleInput {
         }
     }
 
-    /// The rules name the inputs that are binary whatever the sample has.
+    /// Returns the example. An input is listed as binary if its sample is binary, or if `rules` declares it so.
     pub(crate) fn response(&self, rules: &InputRules) -> ModelSampleResponse {
         ModelSampleResponse {
             inputs: self.first_row.get().cloned().unwrap_or_default(),
             binary_inputs: self.binary.get().into_iter().flatten().chain(&rules.binary).cloned().collect(),
-            // A compiled model has replaced them by typical values.
+            // A compiled model has replaced the placeholders by typical values.
             has_placeholders: rules.is_sample_made_up && !rules.is_compiled,
         }
     }

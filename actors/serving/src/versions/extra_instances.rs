@@ -1,4 +1,4 @@
-//! Decides when a version needs another instance, and when it no longer does. Pure. An instance is one loaded copy of a
+//! Decides when a version needs another instance, and when it no longer does. An instance is one loaded copy of a
 //! version's model.
 
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_mins(1);
 pub(crate) struct InstanceUse {
     pub length: Duration,
     pub instances: usize,
-    /// The number of instances in a run.
+    /// The number of instances that are busy running the model.
     pub running: f64,
     /// The number of requests in the queue.
     pub waiting: f64,

@@ -16,7 +16,7 @@ pub(crate) async fn reproduce(
     version: &Arc<ServedVersion>,
     correction: Option<&str>,
 ) -> Result<(), GoldenError> {
-    // A service gets them only at the push.
+    // A remote service is sent the samples only when the version is pushed.
     if version.plan.remote.is_some() {
         return Ok(());
     }

@@ -1,5 +1,5 @@
 //! Monitors the versions that are loaded on this node. If no request shows that a version works, a probe is
-//! sent through its queue. If the probe fails, the version is marked. The monitor runs separately from the
+//! sent through its queue. If the probe fails, the version is marked unhealthy. The monitor runs separately from the
 //! data plane, and no health query waits for it.
 //!
 //! Only versions that are in use, suspect or not working are watched. Idle ones take turns at a fixed number
@@ -54,7 +54,7 @@ pub(crate) async fn run(local: Arc<LocalVersions>, probe_interval: Duration) {
                 watched.entry(id).or_insert_with(|| MonitoredVersion { version, probe: None, ended });
             }
         };
-        // The requests have one interval to show that the version works.
+        // Start as if a probe had just succeeded, so that requests have one interval to show that the version works.
         newly_active.into_iter().for_each(|id| start_watching(id, Some((now, Ok(())))));
         if now.duration_since(last_turn) >= probe_interval {
             last_turn = now;

@@ -64,7 +64,7 @@ impl LocalVersions {
         self.unwatched_versions.lock().push(id);
     }
 
-    /// Lets the version get no more requests.
+    /// Stops new requests from reaching the version.
     pub fn remove(&self, id: VersionId) {
         self.by_id.rcu(|by_id| by_id.without(&id));
     }

@@ -11,7 +11,7 @@ use crate::traffic::run_statistics::Phases;
 use crate::versions::served_version::ServedVersion;
 
 /// Counts an answered request when it is closed or dropped. The time of the request ends then, or when the
-/// encoder took over.
+/// encoding of its response began, if `stop_clock` was called.
 pub struct RequestTimer {
     version: Arc<ServedVersion>,
     phases: Phases,

@@ -17,7 +17,7 @@ use starling_tensors::packed::PACKED_PARAMETER;
 
 use crate::queue_policy::QueuePolicy;
 
-/// A request that fits its version, but for which the node has no capacity.
+/// A request that is valid for its version, but for which the node has no capacity.
 #[derive(Debug)]
 pub(crate) struct OverflowRequest {
     pub request: Arc<CheckedRequest>,

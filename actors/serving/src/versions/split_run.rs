@@ -60,6 +60,7 @@ impl ServedVersion {
         let part_rows: Vec<usize> = part_rows.map(|rows| rows.len()).collect();
         let oversize = SplitRequest::new(request, &self.effective);
         let answer_part = |(index, part): (usize, CheckedRequest)| {
+            // Only the first part carries `check`, the time spent validating the request. Shadow copies stay copies.
             let (check, kind) = match kind {
                 _ if index == 0 => (check, kind),
                 ArrivalKind::Copy => (Duration::ZERO, kind),
@@ -84,13 +85,13 @@ impl ServedVersion {
         answers: Vec<TimedResponse>,
         part_rows: &[usize],
     ) -> Result<TimedResponse, InferError> {
-        let lost = || InferError::Internal(format!("the request to model '{}' had no parts", self.model()));
+        let no_parts_error = || InferError::Internal(format!("the request to model '{}' had no parts", self.model()));
         let sum = |phase: fn(&TimedResponse) -> Duration| answers.iter().map(phase).sum::<Duration>();
         let compute_input = sum(|part| part.compute_input);
         let compute_infer = sum(|part| part.compute_infer);
         let compute_output = sum(|part| part.compute_output);
         let batch_rows = answers.iter().map(|part| part.batch_rows).max().unwrap_or(0);
-        let queue = answers.first().map(|first| first.queue).ok_or_else(lost)?;
+        let queue = answers.first().map(|first| first.queue).ok_or_else(no_parts_error)?;
         let mut responses = Vec::with_capacity(answers.len());
         let mut last = None;
         for answer in answers {
@@ -101,7 +102,7 @@ impl ServedVersion {
         let response = join(responses, part_rows).map_err(|reason| {
             InferError::Internal(format!("model '{}' was run in parts: {reason}", self.model()))
         })?;
-        let last = last.ok_or_else(lost)?;
+        let last = last.ok_or_else(no_parts_error)?;
         let request_rows = part_rows.iter().sum();
         let answer = TimedResponse { response, queue, compute_input, compute_infer, compute_output, ..last };
         Ok(TimedResponse { batch_rows, request_rows, ..answer })

@@ -1,5 +1,5 @@
 //! Decides whether a version works: a real inference through the real queue has just succeeded, and no
-//! request has been waiting for too long. Pure: observations and times are passed in.
+//! request has been waiting for too long. Does no I/O: observations and times are passed in.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 pub(crate) struct HealthRules {
     /// Time without a response after which a probe is sent.
     pub probe_interval: Duration,
-    /// Longest time that a request can be in flight, because its run is ended before.
+    /// Longest time that waiting and running may take together. An older request shows that the version is stuck.
     pub oldest_max: Duration,
 }
 

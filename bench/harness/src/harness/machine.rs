@@ -54,7 +54,7 @@ pub fn processor_time(pid: u32) -> Result<Duration> {
         .with_context(|| format!("/proc/{pid}/stat has an unexpected format"))
 }
 
-/// Sum of user and system time. The name in parentheses may contain any characters.
+/// Sum of user and system time. The process name in parentheses may contain any characters.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     const UTIME_INDEX: usize = 11;
     let (_, fields) = stat.rsplit_once(')')?;

@@ -1,4 +1,4 @@
-//! The comparison. It starts the contestants, measures them in turn, and collects the figures.
+//! Starts the servers to compare (the contestants), measures them in turn, and collects the figures.
 
 pub mod echo;
 pub mod raw;
@@ -80,7 +80,7 @@ pub fn run(args: &HarnessArgs) -> Result<()> {
     let machine = machine::read()?;
     let bench = Bench::new(pace, args.against.clone())?;
     // Clients are also created outside of `block_on`, and need a runtime then.
-    let _inside = bench.runtime.enter();
+    let _runtime_guard = bench.runtime.enter();
     let mut figures = Figures {
         machine,
         rounds: pace.rounds,

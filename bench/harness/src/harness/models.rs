@@ -100,8 +100,8 @@ fn slow(seed: u64, layers: usize) -> Vec<u8> {
 
 /// Random weights that keep the variance of the values constant in a layer with this number of inputs.
 fn uniform(random: &mut StdRng, inputs: usize, count: usize) -> Vec<f32> {
-    let reach = (3.0 / inputs as f32).sqrt();
-    (0..count).map(|_| random.random_range(-reach..reach)).collect()
+    let bound = (3.0 / inputs as f32).sqrt();
+    (0..count).map(|_| random.random_range(-bound..bound)).collect()
 }
 
 #[cfg(test)]

@@ -39,7 +39,8 @@ pub(super) fn restore_rewards<More: Decode<()> + Default>(
     Ok((sums, credits, more))
 }
 
-// Two LEB128 varints for each run: the size of the gap before it, and how many numbers follow its first one.
+// A run is a range of consecutive numbers. Each is stored as two LEB128 varints: the size of the gap before it, and
+// its length minus one.
 // There are thousands of runs, and most are single numbers with small gaps.
 stored_as!(RangeSet as Vec<u8>, |live| encode_runs(live), |bytes| decode_runs(&bytes));
 

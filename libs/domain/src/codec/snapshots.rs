@@ -33,6 +33,7 @@ impl Numbered for State {
 
         let added_parts = parts_of_state(self);
         let mut versions = self.models.iter().flat_map(|model| model.versions.values());
+        // Use the oldest format version that can hold the state. `since` is the format version that added a part.
         let base_version = if versions.all(|version| version.settings.fit_feature_level_1()) { 1 } else { 2 };
         let needed = added_parts.iter().filter(|(_, is_needed, _)| *is_needed);
         let version = needed.map(|(since, ..)| *since).max().unwrap_or(base_version);

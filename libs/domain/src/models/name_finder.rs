@@ -3,7 +3,7 @@
 use std::cell::{Cell, OnceCell};
 use std::collections::BTreeMap;
 
-/// An index costs about as much as this many searches of the entire list.
+/// Building the index costs about as much as this many searches of the entire list.
 const SEARCHES_MAX: usize = 32;
 
 /// Finds exact names in a list of distinct ones. It allocates only for a long list whose names are looked up

@@ -7,7 +7,8 @@ use crate::codec::{Decode, Encode};
 
 /// Feature level from which versions can have an origin.
 pub const ORIGINS_SINCE: FeatureLevel = FeatureLevel::new(11);
-/// Feature level from which nodes separate a fingerprint from the source. Older ones would show it as part of it.
+/// Feature level from which a source may end with a fingerprint, which identifies the model there. Older nodes would
+/// show the fingerprint as part of the address.
 pub const FINGERPRINTS_SINCE: FeatureLevel = FeatureLevel::new(13);
 const FINGERPRINT_MARK: &str = "#fingerprint=";
 /// Longest text of an origin.

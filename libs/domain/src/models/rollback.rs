@@ -7,7 +7,7 @@ use crate::{Ordinal, Rollout, RolloutName, State};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RollbackTarget {
     pub ordinal: Ordinal,
-    /// The rollout whose undo returns to the version; `None` if it takes a change of the route.
+    /// The rollout to undo in order to return to the version; `None` if the route must be changed directly.
     pub rollout: Option<RolloutName>,
 }
 

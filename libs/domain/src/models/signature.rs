@@ -49,8 +49,8 @@ impl Signature {
         NameFinder::new(&self.inputs, |input| input.name.as_str())
     }
 
-    /// The inputs without which a prediction is meaningless: the required ones, or all for a model of
-    /// records, which requires none.
+    /// The inputs without which a prediction is meaningless: the required ones, or all of them if every input
+    /// is optional, as in a model that takes records.
     pub fn essential_inputs(&self) -> impl Iterator<Item = &TensorSpec> + Clone {
         let requires_none = self.inputs.iter().all(|input| input.optional);
         self.inputs.iter().filter(move |input| requires_none || !input.optional)

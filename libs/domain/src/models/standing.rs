@@ -1,5 +1,5 @@
 //! Remembers how a version lost its traffic. Finished rollouts are no reliable record of that: old ones are
-//! forgotten, and a change of the route leaves none.
+//! forgotten, and a change of the route involves no rollout. A version's `standing` holds its `TrafficLossRecord`.
 
 use std::sync::Arc;
 
@@ -34,9 +34,10 @@ impl Version {
 }
 
 impl Model {
-    /// Returns the version whose history requires a user's confirmation before `version` gets traffic:
-    /// `version` itself, or one with the same file, that a user reverted or that a rollout rolled back with
-    /// the same settings. A later version of that file that has served well clears the objection.
+    /// Returns the version whose history requires a user's confirmation before `version` gets traffic.
+    /// Among the versions with the same file, including `version`, this is the last one to have lost its traffic.
+    /// A rollback by a rollout counts only if the settings were the same too. There is no objection if that last
+    /// version was merely replaced.
     pub fn objection(&self, version: &Version) -> Option<&Version> {
         let is_relevant = |other: &&Arc<Version>| {
             other.digest == version.digest

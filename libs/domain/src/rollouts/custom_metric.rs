@@ -11,7 +11,7 @@ use crate::codec::{Decode, Encode};
 pub const CUSTOM_METRICS_SINCE: FeatureLevel = FeatureLevel::new(19);
 const BYTES_MAX: usize = 32;
 
-/// The name is stored inline and padded with zeros, so that a gate's test stays `Copy`.
+/// The name is stored inline and padded with zeros, so that the types that contain it stay `Copy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct CustomMetricName([u8; BYTES_MAX]);
 

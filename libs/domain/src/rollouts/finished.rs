@@ -31,7 +31,7 @@ pub(crate) fn forget_unneeded(state: &mut State, model: &ModelName) {
     for name in Vec::from_iter(unneeded.map(|rollout| rollout.name.clone())) {
         state.rollouts.remove(&name);
     }
-    // A bandit's epochs are large, and only rewards need the earlier ones.
+    // A bandit's list of epochs (route revisions) is large. Keep the last: the others only serve to credit rewards.
     state.rollouts.update(&name, |rollout| {
         if matches!(rollout.spec.strategy, Strategy::Bandit(_)) {
             rollout.epochs = Arc::new(Vec::from_iter(rollout.epochs.last().cloned()));

@@ -43,10 +43,11 @@ pub(super) fn evolve(state: &mut State, name: &ModelName, weights: &DeclaredWeig
     let Some(route) = state.routes.get(name.as_str()) else { return };
     let declared = Some(DeclaredRoute { weights: weights.clone(), is_superseded: true });
     state.routes.insert(name.clone(), Route { declared, ..Route::clone(route) });
-    weights_changed(state, name, false);
+    let is_promotion = false;
+    weights_changed(state, name, is_promotion);
 }
 
-/// Called when the route has new weights.
+/// Updates `is_superseded` after the route has got new weights.
 pub(crate) fn weights_changed(state: &mut State, name: &ModelName, is_promotion: bool) {
     let Some((model, route)) = state.models.get(name.as_str()).zip(state.routes.get(name.as_str())) else {
         return;

@@ -38,15 +38,15 @@ impl IgnoreRules {
         Ok(Self(patterns))
     }
 
-    /// `name` is relative to the folder. No exception brings back a file whose folder is left out.
+    /// `name` is relative to the folder. A negated rule (`!name`) cannot bring back a file whose folder is left out.
     pub(crate) fn leaves_out(&self, name: &Path, is_folder: bool) -> bool {
         name.ancestors().filter(|path| !path.as_os_str().is_empty()).any(|path| {
             let bytes = path.as_os_str().as_encoded_bytes();
             let is_folder = Some(is_folder || path != name);
-            let last_part = bytes.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
+            let file_name_start = bytes.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
             let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
             let applies = |rule: &&Pattern| {
-                rule.matches_repo_relative_path(bytes.into(), last_part, is_folder, Case::Sensitive, mode)
+                rule.matches_repo_relative_path(bytes.into(), file_name_start, is_folder, Case::Sensitive, mode)
             };
             self.0.iter().rev().find(applies).is_some_and(|rule| !rule.is_negative())
         })

@@ -81,7 +81,7 @@ impl ModelKind {
     }
 }
 
-/// Returns the file of `starling model compile` that `path` is, or that it has as its only model. Blocking.
+/// Finds a file written by `starling model compile`: `path` itself, or the only model in that folder. Blocking.
 pub(crate) fn compiled_file_at(path: &Path) -> Result<Option<PathBuf>, BundleError> {
     let mut files = if path.is_dir() {
         if !files_with_extension(path, "onnx")?.is_empty() { Vec::new() } else { files_in(path)? }

@@ -13,7 +13,7 @@ pub struct NestedFile {
     /// Relative to the project's folder.
     pub name: String,
     pub size_bytes: u64,
-    /// Whether `MLmodel` is next to it, which may specify that it is called differently from a plain pickle.
+    /// Whether MLflow's `MLmodel` file is next to it. Such a model may be invoked differently from a plain pickle.
     pub is_mlflow_model: bool,
 }
 

@@ -51,18 +51,18 @@ impl SafeTensors {
         let file: Arc<Path> = path.canonicalize().map_err(unreadable)?.into();
         let mut opened = File::open(&file).map_err(unreadable)?;
         let size_bytes = opened.metadata().map_err(unreadable)?.len();
-        let cut_off = |bytes: u64| {
+        let truncated = |bytes: u64| {
             format!("{name} is truncated: it has {size_bytes} of {bytes} bytes; copy or download it again")
         };
         let mut length = [0; LENGTH_BYTES as usize];
-        opened.read_exact(&mut length).map_err(|_| cut_off(LENGTH_BYTES))?;
+        opened.read_exact(&mut length).map_err(|_| truncated(LENGTH_BYTES))?;
         let length = u64::from_le_bytes(length);
         if length > SAFETENSORS_HEADER_BYTES_MAX {
             return Err(format!("{name} is not a safetensors file"));
         }
         let start = LENGTH_BYTES + length;
         if size_bytes < start {
-            return Err(cut_off(start));
+            return Err(truncated(start));
         }
         let mut header = Vec::new();
         opened.take(length).read_to_end(&mut header).map_err(unreadable)?;
@@ -85,7 +85,7 @@ impl SafeTensors {
             );
         }
         if size_bytes < end_of_file {
-            return Err(cut_off(end_of_file));
+            return Err(truncated(end_of_file));
         }
         Ok(Self { folder: super::folder_of(&file).to_owned(), tensors })
     }

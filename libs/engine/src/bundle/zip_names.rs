@@ -17,7 +17,7 @@ pub(super) fn zip_names(file: &Path) -> Vec<String> {
     let tail = read_tail(file).unwrap_or_default();
     let mut suffixes = (0..tail.len()).rev().map(|start| &tail[start..]);
     let end = suffixes.find(|bytes| bytes.starts_with(DIRECTORY_END));
-    // Any further entries belong to an archive inside this one.
+    // The search continues backwards for `count` entries. Any further ones belong to an archive inside this one.
     let count = end.and_then(|end| u16_at(end, ENTRY_COUNT_AT)).unwrap_or(0);
     suffixes.filter(|bytes| bytes.starts_with(ENTRY)).filter_map(entry_name).take(count).collect()
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 const GROWTH: u32 = 4;
 const ROWS_MAX: usize = 1 << 14;
-/// A call is short if it takes at most this much more than twice the time of a single row.
+/// A call is short if it takes at most twice the time of a single row, plus this margin.
 const EXTRA_TIME_MAX: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use starling_domain::Signature;
 use super::table::InputRows;
 use super::{ExplainerError, Groups};
 
-/// The columns of the background data, which are the elements of its inputs side by side.
+/// The columns of the background data (SHAP's reference rows). Each element of each input is one column.
 #[derive(Debug, Default)]
 pub(super) struct Columns {
     /// Index of each column's factor in `names`.

@@ -9,7 +9,7 @@ use starling_tensors::{bytes_elements, cast};
 
 use crate::tensor::input_rules::InputRules;
 
-/// Fits a request with raw contents to a model that may take no missing values. Such a model gets empty strings
+/// Fits a request with raw contents to a model that rejects missing values. Such a model gets empty strings
 /// for missing ones, and rows that lack an integer or a boolean are left out: another version has answered them.
 pub fn adapt_missing_values(
     mut rows: ModelInferRequest,

@@ -87,7 +87,7 @@ fn compare_elements(sample: &GoldenSample, expected: &ExpectedOutput, got: &Byte
     })
 }
 
-/// Error of an element that exceeds the allowed one; `None` if it does not.
+/// Returns the absolute error of an element, or `None` if it is within the sample's tolerance.
 fn excess(data_type: DataType, expected: &[u8], got: &[u8], sample: &GoldenSample) -> Option<f64> {
     if expected == got {
         return None;

@@ -24,7 +24,7 @@ pub const GPU_OPTIONS_KEY: &str = "gpu_options";
 pub struct GpuOptions {
     /// The numbers of the GPUs that the version may use on each node; `None` for all.
     gpus: Option<Vec<u32>>,
-    /// Limit of the arena of each session.
+    /// Limit of ONNX Runtime's GPU memory arena for each session.
     pub(crate) memory_bytes: Option<usize>,
     pub(crate) fp16: bool,
     /// For TensorRT, by input.
@@ -49,7 +49,7 @@ impl GpuOptions {
     }
 
     /// Refuses a new version that asks for TensorRT, and for which no engine can be built ahead of requests. Returns a
-    /// warning.
+    /// warning for the user, if there is one.
     pub(crate) fn check_shapes(
         &self,
         signature: &Signature,
@@ -109,7 +109,7 @@ impl GpuOptions {
         Ok(())
     }
 
-    /// Returns the devices that the version may use, or the reason against the first if there are none.
+    /// Returns the devices that the version may use. If all are refused, fails with the error for the first.
     pub fn allowed_devices(&self, mut devices: Vec<Device>) -> Result<Vec<Device>, LoadError> {
         let first_device_check = devices.first().map_or(Ok(()), |first| self.allows(*first));
         devices.retain(|device| self.allows(*device).is_ok());

@@ -47,6 +47,7 @@ pub(crate) fn to_native(
     Ok(request)
 }
 
+/// The model's matrix input, if `--columns` has named its columns.
 fn renamed(signature: &Signature) -> Option<&NamedMatrix> {
     signature.matrix.as_ref().filter(|matrix| matrix.is_renamed)
 }

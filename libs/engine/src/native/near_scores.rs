@@ -55,6 +55,7 @@ impl NearScores {
                 if is_close(data_type, exact.get(index)?, wanted, TOLERANCE) {
                     continue;
                 }
+                // Python's value must be close to one of the two shifted results, or lie between them.
                 let ends = [low.get(index)?, high.get(index)?];
                 if !ends.iter().any(|end| is_close(data_type, end, wanted, TOLERANCE)) {
                     let one = float(data_type, ends[0])?;

@@ -19,7 +19,7 @@ const BYTES_MAX: u64 = 1 << 30;
 /// The entries of one model.
 pub(super) struct PlanCache<'a> {
     pub folder: &'a Path,
-    /// The runner's hash of the model's files and of the installed packages.
+    /// The Python runner's hash of the model's files and of the installed packages.
     pub fingerprint: &'a [u8],
     /// The signature of a stored version, which the runner then loads in different ways than a new push.
     pub registered: Option<&'a Signature>,
@@ -27,7 +27,8 @@ pub(super) struct PlanCache<'a> {
 }
 
 impl PlanCache<'_> {
-    /// A stored version also takes the entry that its push has written, if that has its signature. Blocking.
+    /// Reads the cached model. A stored version without an entry of its own uses the entry that was written when it
+    /// was pushed, provided that the signatures match. Blocking.
     pub(super) fn read(&self) -> Option<TreeModel> {
         let read = |entry: PathBuf| {
             let model = compiled_file::open(&entry).ok()?;

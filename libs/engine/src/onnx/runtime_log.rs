@@ -51,8 +51,8 @@ impl RuntimeLog {
         })
     }
 
-    // The target is that of the binding, which logs the messages that belong to no session. One filter covers
-    // both.
+    // The `ort` crate logs the messages that belong to no session under the target "ort". Using the same target here
+    // lets one log filter cover all messages.
     fn receive(&self, level: LogLevel, location: &str, text: &str) {
         let model = self.about.as_ref().map(|version| version.model.as_str());
         let version = self.about.as_ref().map(|version| version.ordinal.get());

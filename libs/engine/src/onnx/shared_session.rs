@@ -1,9 +1,9 @@
 //! Lets several threads run one session of ONNX Runtime at the same time, so that its weights are in memory,
 //! and in the caches that the cores share, only once.
 //!
-//! ONNX Runtime promises that several threads may call `Run` on one session. The binding asks for
+//! ONNX Runtime promises that several threads may call `Run` on one session. The `ort` binding asks for
 //! `&mut Session` all the same, because providers for other devices have broken that promise. Sessions are
-//! shared only where it is kept: on the CPU, without custom operators
+//! shared only where the promise holds: on the CPU, without custom operators
 //! ([`SessionOptions::may_be_shared`](crate::session_options::SessionOptions::may_be_shared)).
 
 #![allow(unsafe_code)]

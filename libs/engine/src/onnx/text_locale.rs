@@ -20,14 +20,14 @@ pub fn ensure(folder: &Path) -> io::Result<()> {
     if is_locale_available() {
         return Ok(());
     }
-    let lender = FALLBACK_LOCALE_DIRS.iter().find(|dir| Path::new(dir).join("LC_CTYPE").is_file());
-    let lender = lender.ok_or_else(|| io::Error::other("C.UTF-8 is missing as well"))?;
+    let fallback = FALLBACK_LOCALE_DIRS.iter().find(|dir| Path::new(dir).join("LC_CTYPE").is_file());
+    let fallback = fallback.ok_or_else(|| io::Error::other("C.UTF-8 is missing as well"))?;
     fs::create_dir_all(folder)?;
     let link = folder.join(REQUIRED_LOCALE.to_string_lossy().as_ref());
     if !link.exists() {
         // The link may be broken, if it comes from another system.
         let _ = fs::remove_file(&link);
-        symlink(lender, &link)?;
+        symlink(fallback, &link)?;
     }
     let mut path = OsString::from(folder);
     if let Some(before) = env::var_os(SEARCH_PATH) {
@@ -36,7 +36,7 @@ pub fn ensure(folder: &Path) -> io::Result<()> {
     }
     // SAFETY: No other thread runs yet that could read the environment at the same time.
     unsafe { env::set_var(SEARCH_PATH, path) };
-    if is_locale_available() { Ok(()) } else { Err(io::Error::other(format!("{lender} cannot replace it"))) }
+    if is_locale_available() { Ok(()) } else { Err(io::Error::other(format!("{fallback} cannot replace it"))) }
 }
 
 /// Asks for all categories of the locale, as the runtime does.

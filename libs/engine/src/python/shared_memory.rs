@@ -37,7 +37,7 @@ impl SharedMemory {
         inputs: impl Iterator<Item = (&'a [Bytes], &'a [i64])>,
     ) -> io::Result<Vec<TensorLocation>> {
         self.requests.rewind()?;
-        let mut placed = Vec::with_capacity(inputs.size_hint().0);
+        let mut locations = Vec::with_capacity(inputs.size_hint().0);
         let mut offset = 0;
         for (chunks, shape) in inputs {
             let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
@@ -45,11 +45,11 @@ impl SharedMemory {
                 return Err(io::Error::other(format!("the request has more than {HALF_BYTES} bytes")));
             }
             chunks.iter().try_for_each(|chunk| self.requests.write_all(chunk))?;
-            placed.push(TensorLocation { offset, bytes, shape: shape.to_vec() });
+            locations.push(TensorLocation { offset, bytes, shape: shape.to_vec() });
             offset += bytes;
         }
         self.requests.flush()?;
-        Ok(placed)
+        Ok(locations)
     }
 
     /// Copies a tensor of a response.
@@ -93,17 +93,17 @@ mod tests {
         let mut memory = SharedMemory::new().unwrap();
         let chunk = Bytes::from(vec![7; 20 << 20]);
         let chunks = [Bytes::from_static(b"ab"), chunk.clone()];
-        let placed = memory.write([(&chunks[..], &[1, 2][..]), (&chunks[..1], &[2])].into_iter()).unwrap();
+        let locations = memory.write([(&chunks[..], &[1, 2][..]), (&chunks[..1], &[2])].into_iter()).unwrap();
         let end = (20 << 20) + 2;
-        assert_eq!(placed[1], TensorLocation { offset: end, bytes: 2, shape: vec![2] });
-        assert_eq!(memory.read(&placed[1]).unwrap(), "ab");
-        assert_eq!(memory.read(&placed[0]).unwrap()[2..], chunk);
+        assert_eq!(locations[1], TensorLocation { offset: end, bytes: 2, shape: vec![2] });
+        assert_eq!(memory.read(&locations[1]).unwrap(), "ab");
+        assert_eq!(memory.read(&locations[0]).unwrap()[2..], chunk);
         let in_memory = || memory.responses.metadata().unwrap().blocks() * 512;
         assert!(in_memory() > 20 << 20);
         // Containers have little of /dev/shm.
         let target = fs::read_link(format!("/proc/self/fd/{}", memory.as_fd().as_raw_fd())).unwrap();
         assert!(target.to_string_lossy().starts_with("/memfd:"), "{}", target.display());
-        memory.shrink(&placed, &[]).unwrap();
+        memory.shrink(&locations, &[]).unwrap();
         assert!(in_memory() <= 16 << 20);
     }
 }

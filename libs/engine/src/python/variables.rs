@@ -1,4 +1,4 @@
-//! Chooses the environment variables for the process of a model. Pure.
+//! Chooses the environment variables for the process of a model.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -83,8 +83,8 @@ impl Variables {
     }
 }
 
-/// Names the only GPU that the process sees; empty for none. The node counts only the GPUs that it sees
-/// itself.
+/// Names the only GPU that the process sees; empty for none. The device's number is an index into `node_gpus`,
+/// the node's own `CUDA_VISIBLE_DEVICES`, if that is set.
 fn visible_gpu(device: Device, node_gpus: Option<&str>) -> String {
     let Some(number) = device.gpu_number() else { return String::new() };
     let named = node_gpus.and_then(|gpus| gpus.split(',').nth(number as usize));

@@ -7,7 +7,7 @@ use starling_proto::peer::RawBody;
 use crate::parameters::ParameterMap;
 use crate::tensor::check::CheckedRequest;
 
-/// Requests share a call only if these are equal.
+/// Requests are batched into one call to the service only if their parts are equal.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct CallerParts {
     /// The original body, if the service receives it instead of the tensors.

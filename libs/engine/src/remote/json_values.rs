@@ -10,7 +10,7 @@ use crate::output_map::column_of;
 use crate::tensor::columns_out::OutputColumn;
 
 /// Takes one value for each row. Lists of one length add an axis. Numbers are INT64 if all are written as integers.
-/// Values that fit no tensor become their JSON texts, and so do all if `is_text` says that texts are expected.
+/// Values that fit no tensor become their JSON texts. With `is_text`, so does any column that is not all strings.
 pub fn column_of_json(rows: &[&Value], is_text: bool) -> Option<OutputColumn> {
     let mut shape = vec![rows.len() as i64];
     let mut values = rows.to_vec();

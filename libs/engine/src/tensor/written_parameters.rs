@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 
-/// Followed by the name of the parameter whose text it has.
+/// The original text of a parameter `x` is stored in the parameter `starling_written_x`.
 const PREFIX: &str = "starling_written_";
 
 type Parameters = HashMap<String, InferParameter>;
@@ -28,7 +28,7 @@ pub(super) fn text_of(parameters: &Parameters, name: &str) -> Option<String> {
     written.map(str::to_owned).or_else(|| exact_text(parameters.get(name)?))
 }
 
-/// A fraction has many spellings, and a boolean or an integer only one.
+/// The value as text. `None` for a float, which has many spellings, unlike a boolean or an integer.
 fn exact_text(parameter: &InferParameter) -> Option<String> {
     let choice = parameter.parameter_choice.as_ref()?;
     (!matches!(choice, ParameterChoice::DoubleParam(_))).then(|| choice.to_text().into_owned())

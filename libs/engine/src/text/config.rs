@@ -69,14 +69,14 @@ impl ModelConfig {
         self.max_position_embeddings.map(tokens)
     }
 
-    /// Whether the encoder looks positions up in a table. Rotary and relative positions have no last one.
+    /// Whether the encoder looks positions up in a table. Rotary and relative positions have no upper limit.
     pub(super) fn has_position_table(&self) -> bool {
         let rotary =
             [&self.rope_theta, &self.rope_parameters, &self.global_rope_theta, &self.rotary_emb_base];
         rotary.iter().all(|field| field.is_none()) && self.position_biased_input != Some(false)
     }
 
-    /// For encoders that give the padding token no position, its id. Their positions begin after that number.
+    /// The id of the padding token, if the encoder gives that token no position. Positions then begin at this id + 1.
     pub(super) fn unpositioned_token(&self) -> Option<i64> {
         match self.model_type.as_deref() {
             Some("roberta" | "xlm-roberta" | "camembert") => Some(self.pad_token_id.unwrap_or(1).max(0)),

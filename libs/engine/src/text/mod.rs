@@ -44,8 +44,8 @@ pub const EXPORT_PROGRAM: &str = include_str!("export.py");
 pub(super) const EXPORT_ADVICE: &str = "run `starling model export-onnx FOLDER` where Python can load the model, and push the \
      folder again; the command adds FOLDER/onnx/model.onnx, so the folder keeps its prompts and limits";
 
-/// Whether this is the name of a prompt. Descriptions of models leave it out: they cannot say that an input
-/// is optional, and clients would send any text.
+/// Whether this input selects a prompt by name. Model metadata leaves it out: it cannot mark an input as
+/// optional, so clients would fill it with arbitrary text.
 pub fn is_prompt_name(input: &TensorSpec) -> bool {
     input.optional && input.name == PROMPT_NAME
 }

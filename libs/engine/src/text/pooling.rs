@@ -39,7 +39,7 @@ impl Pooling {
         })
     }
 
-    /// `states` has `width` numbers for each token, and perhaps more of them than the text has `tokens`.
+    /// `states` has `width` numbers for each token. Only the first `tokens` tokens count; the rest are padding.
     pub(super) fn pool(self, states: &[f32], width: usize, tokens: usize) -> Vec<f32> {
         let mut states = states.chunks_exact(width.max(1)).take(tokens);
         match self {

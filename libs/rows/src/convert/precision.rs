@@ -12,7 +12,8 @@ use crate::typing::number;
 const FINITE_TIME_MAX: u64 = 9_000_000_000_000_000_000;
 /// Share of a column's last digit that counts as an error of float arithmetic, as in `100.1 - 100.0`.
 const FLOAT_NOISE: f64 = 1e-6;
-/// With more units of the last digit, a float is too coarse to distinguish such an error from a digit.
+/// Limit for a value, counted in units of the column's last digit. A larger float is too coarse to distinguish such
+/// an error from a real digit.
 const NOISY_UNITS_MAX: f64 = 1e13;
 
 /// Numbers are passed on as strings, because Arrow's decimals have no NaN and a limited number of digits.

@@ -10,7 +10,7 @@ use datafusion::arrow::datatypes::{DataType, Float64Type};
 use super::{ELEMENTS_MAX, for_each_column};
 use crate::RowsError;
 
-/// Fewer pairs of rows may be equal by chance.
+/// Minimum number of adjacent row pairs that must share a value. Fewer pairs may be equal by chance.
 const PAIRS_MIN: usize = 100;
 
 /// Returns the features that are constant within each request, and differ between requests. The column

@@ -1,4 +1,4 @@
-//! Recognizes free text, and measures its length, its script and its share of unknown words. Pure.
+//! Recognizes free text, and measures its length, its script and its share of unknown words.
 //! Drift detection compares these measurements with those of a baseline, whose stored summary is called a reference.
 
 use std::cmp::Reverse;
@@ -18,7 +18,7 @@ pub(super) const VOCABULARY_BYTES_MAX: usize = 8 << 10;
 /// With these settings, about one unknown word in a hundred is taken for a known one.
 const BITS_PER_WORD: usize = 10;
 const HASHES: u64 = 7;
-/// Fewer different sentences are compared as categories.
+/// A column with fewer distinct texts of several words than this is treated as categorical.
 const PROSE_MIN: usize = 50;
 
 /// A Bloom filter of words. Stored references depend on its hashes.
@@ -103,7 +103,7 @@ impl TextSurvey {
         }
     }
 
-    /// Whether many different values have several words, and most do. Repetition cannot change that.
+    /// Whether most of the distinct texts, and at least `PROSE_MIN` of them, have several words.
     pub(super) fn is_free_text(&self) -> bool {
         self.prose >= PROSE_MIN && 2 * self.prose > self.distinct.len()
     }

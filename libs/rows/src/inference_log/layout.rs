@@ -1,5 +1,5 @@
 //! Combines the tables of several nodes, even if a value first arrived with a different type on each node. As
-//! in the table of a single node, every type has its own field: `account`, `account_text`. Pure.
+//! in the table of a single node, every type has its own field: `account`, `account_text`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

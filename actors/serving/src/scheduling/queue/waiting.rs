@@ -98,7 +98,7 @@ impl WaitList {
 
     // Leaves the queue out of order until the batch is taken, which follows at once.
     fn bring_oldest_to_front(&mut self) {
-        // Copies may starve.
+        // Copies are never moved forward, because no client waits for them.
         let requested = (0..self.jobs.len()).filter(|index| self.jobs[*index].kind != ArrivalKind::Copy);
         let oldest = requested.min_by_key(|index| self.jobs[*index].id);
         if let Some(index) = oldest.filter(|index| *index > 0)

@@ -1,4 +1,4 @@
-//! Merges the time buckets (`HistoryBucket`) of one node's traffic history. Pure.
+//! Merges the time buckets (`HistoryBucket`) of one node's traffic history. Does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -101,7 +101,7 @@ fn mean_machine(buckets: &[&HistoryBucket]) -> Option<Machine> {
     })
 }
 
-/// A stream may have been on this node for a part of the time only.
+/// Averages over all buckets. A stream counts as zero in those in which it did not run on this node.
 fn mean_streams(buckets: &[&HistoryBucket]) -> Vec<Stream> {
     let mut streams: BTreeMap<u64, Stream> = BTreeMap::new();
     let share = 1.0 / buckets.len().max(1) as f64;

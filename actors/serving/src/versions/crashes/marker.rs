@@ -30,7 +30,7 @@ pub(crate) struct CrashSuspect {
 }
 
 thread_local! {
-    static AT_WORK: Cell<CrashSuspect> = const { Cell::new(CrashSuspect::NO_SUSPECT) };
+    static RUNNING_VERSION: Cell<CrashSuspect> = const { Cell::new(CrashSuspect::NO_SUSPECT) };
 }
 
 static FILE: OnceLock<File> = OnceLock::new();
@@ -51,7 +51,7 @@ impl CrashSuspect {
 
     /// Marks this thread as running the version, until the result is dropped.
     pub(crate) fn is_working(&self) -> CrashGuard {
-        CrashGuard { before: AT_WORK.replace(*self) }
+        CrashGuard { before: RUNNING_VERSION.replace(*self) }
     }
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct CrashGuard {
 
 impl Drop for CrashGuard {
     fn drop(&mut self) {
-        AT_WORK.set(self.before);
+        RUNNING_VERSION.set(self.before);
     }
 }
 
@@ -97,7 +97,7 @@ fn succeeded(status: c_int) -> io::Result<()> {
 }
 
 extern "C" fn write_down(signal: c_int, info: *mut siginfo_t, _context: *mut c_void) {
-    let suspect = AT_WORK.get();
+    let suspect = RUNNING_VERSION.get();
     if suspect.length > 0
         && let Some(file) = FILE.get()
     {

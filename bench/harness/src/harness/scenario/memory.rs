@@ -50,13 +50,13 @@ fn steady_resident_bytes(pid: u32) -> Result<u64> {
     let mut reference = machine::resident_bytes(pid)?;
     loop {
         std::thread::sleep(POLL_EVERY);
-        let now = machine::resident_bytes(pid)?;
-        if now.abs_diff(reference) > reference / 100 {
-            reference = now;
+        let resident = machine::resident_bytes(pid)?;
+        if resident.abs_diff(reference) > reference / 100 {
+            reference = resident;
             since = Instant::now();
         }
         if since.elapsed() >= STEADY_FOR || begin.elapsed() >= STEADY_LIMIT {
-            return Ok(now);
+            return Ok(resident);
         }
     }
 }

@@ -18,7 +18,7 @@ const MODEL: &str = "slow";
 const CLIENTS_TRIED: [usize; 4] = [4, 8, 16, 32];
 /// Number of measurements for each number of clients.
 const TURNS_PER_COUNT: usize = 3;
-/// The requirement is 2 ms. The reserve allows for measurements at a quiet moment.
+/// A row of the slow model must take at least 2 ms. The margin allows for faster runs when the machine is quiet.
 const COMPUTE_MIN_US: f64 = 2_200.0;
 const LAYERS_MAX: usize = 4_096;
 /// Factor for the duration of a measurement, since queues and estimates need time to settle.
@@ -86,7 +86,7 @@ fn make_slow_enough(bench: &Bench) -> Result<f64> {
 }
 
 /// Returns the number of clients with the most responses per second, by the median of several measurements.
-/// Numbers with which requests are refused do not count, because those clients ask again at once.
+/// A client count is ruled out if any request is refused, because refused clients send again at once.
 fn clients_at_peak(bench: &Bench, starling: &mut Starling<'_>) -> Result<usize> {
     // The rates for each number of clients, or `None` once a request has failed with that number.
     let mut rates = CLIENTS_TRIED.map(|clients| (clients, Some(Vec::new())));

@@ -51,12 +51,12 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     let measurements = bench.alternate_all(NAME, &entries)?;
     let mut rows = Vec::new();
     let points = GOALS.iter().flat_map(|goal| CLIENTS.iter().map(move |clients| (goal, clients)));
-    for (((model, times), clients), pair) in points.zip(measurements.chunks_exact(2)) {
+    for (((model, speedup), clients), pair) in points.zip(measurements.chunks_exact(2)) {
         let [theirs, ours] = pair else { continue };
         rows.push(Figure::new(
             NAME,
             format!("{model}, clients: {clients}: rate / Triton's"),
-            Goal::AtLeast(*times),
+            Goal::AtLeast(*speedup),
             ratios(&ours.rates(), &theirs.rates()),
         ));
         rows.push(Figure::new(

@@ -15,9 +15,9 @@ const NAME: &str = "switch";
 const MODEL: &str = "mlp";
 const CLIENTS_AT_PEAK: usize = 64;
 const TOTAL_PPM: u32 = 1_000_000;
-/// This is short enough to separate the requests before the push from those after it.
+/// Results are grouped in slices of this length, short enough to separate the requests before and after the push.
 const SLICE: Duration = Duration::from_millis(100);
-/// The scenario ends the load earlier.
+/// Upper limit for the duration of the load. The scenario stops it soon after the switch.
 const LONGEST: Duration = Duration::from_secs(600);
 
 pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {

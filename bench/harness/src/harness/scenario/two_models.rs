@@ -24,7 +24,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     tiny.load = LoadSpec::open(TINY_RATE, bench.pace.warm_up, bench.pace.duration);
     let saturating = starling.entry(0, LoadProtocol::Grpc, "mlp", SATURATING_CLIENTS)?;
     let mut endless = saturating.load.clone();
-    // The scenario ends the load earlier.
+    // Only an upper limit: each round stops this load after its measurement.
     endless.ending = starling_bench::load::EndCondition::After(Duration::from_secs(3_600));
     let mut alone = LoadSeries::new(NAME, "tiny at 1,000 per second, alone");
     let mut concurrent = LoadSeries::new(NAME, "tiny at 1,000 per second, mlp saturated");
@@ -36,7 +36,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
         others.stop();
         others.finish()?;
         let mut sample = turn?.sample;
-        // The processor time would be that of both models.
+        // Leave out the server's processor time, because it includes the work of both models.
         sample.server_cpu_us = 0.0;
         concurrent.rounds.push(sample);
     }

@@ -66,7 +66,7 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
     Ok(ScenarioResult { rows, measurements: Vec::new() })
 }
 
-/// Sends requests to a node until it answers by this epoch or a later one.
+/// Sends requests to a node until a response reports this epoch or a later one.
 async fn wait_for_epoch(
     mut node: GrpcInferenceServiceClient<Channel>,
     request: &ModelInferRequest,

@@ -42,7 +42,7 @@ pub(crate) fn find<'a>(
     let before = &graph.node[..index];
     let after = &graph.node[index + 1..];
     let features = features(before, signature, inputs, ensemble.input.first()?, 0)?;
-    // A classifier gives the class first.
+    // The scores are the last output. A classifier's first output is the predicted class.
     let scores = ensemble.output.last()?;
     are_passed_on(after, scores).then_some((ensemble, features))
 }
