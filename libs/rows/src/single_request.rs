@@ -87,10 +87,10 @@ pub async fn read(path: &Path, inputs: &[ColumnSpec], rows_max: usize) -> Result
         return Err(RowsError::file(name, reason));
     }
     let rows = i64::try_from(batch.num_rows()).unwrap_or(i64::MAX);
-    let takes_others = |input: &ColumnSpec| {
+    let needs_other_row_count = |input: &ColumnSpec| {
         !input.optional && input.shape.first().is_some_and(|axis| ![-1, rows].contains(axis))
     };
-    if rows > 1 && inputs.iter().any(takes_others) {
+    if rows > 1 && inputs.iter().any(needs_other_row_count) {
         let reason =
             format!("the model does not take {rows} rows at once; `starling run` scores them one by one");
         return Err(RowsError::file(name, reason));

@@ -16,7 +16,7 @@ const RELATIVE_WIDTH: f64 = 1e-14;
 pub(crate) fn crossing(below: f64, above: f64, function: impl Fn(f64) -> f64) -> f64 {
     let mut below = End { at: below, value: function(below) };
     let mut above = End { at: above, value: function(above) };
-    let mut halved_at = (below.at - above.at).abs();
+    let mut width_at_last_halving = (below.at - above.at).abs();
     let mut steps_left = STEPS_BEFORE_BISECTION;
     let mut last_was_above = None;
     for _ in 0..STEPS_MAX {
@@ -26,8 +26,8 @@ pub(crate) fn crossing(below: f64, above: f64, function: impl Fn(f64) -> f64) ->
         if width <= narrow || middle == below.at || middle == above.at {
             break;
         }
-        if width <= halved_at / 2.0 {
-            halved_at = width;
+        if width <= width_at_last_halving / 2.0 {
+            width_at_last_halving = width;
             steps_left = STEPS_BEFORE_BISECTION;
         }
         let guess = if steps_left == 0 { middle } else { false_position(&below, &above, middle) };

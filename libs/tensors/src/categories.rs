@@ -35,7 +35,7 @@ impl CellValue {
         boolean.or_else(|| Some(Self::Number((number()? + 0.0).to_bits())))
     }
 
-    /// Whether the reader of workbooks writes this text for the value. Any other text was a text in the workbook too.
+    /// Whether `cell` is how the workbook reader formats this value. If not, the workbook stored the cell as a string.
     fn is_written_as(self, cell: &[u8]) -> bool {
         match self {
             Self::Boolean(flag) => flag.to_string().as_bytes() == cell,
@@ -92,7 +92,7 @@ impl KnownCategories {
 
     /// Returns the element that a cell represents. Readers of text files disagree about the spaces around a
     /// cell, and about words such as `NA`, so only the categories show how the training data was read.
-    pub fn resolve<'a>(&'a self, cell: &'a [u8], cells: Cells, takes_gaps: bool) -> &'a [u8] {
+    pub fn resolve<'a>(&'a self, cell: &'a [u8], cells: Cells, accepts_missing: bool) -> &'a [u8] {
         if !self.is_unknown(cell) {
             return cell;
         }
@@ -103,7 +103,7 @@ impl KnownCategories {
         };
         match self.by_trimmed.get(cell.trim_ascii()).or_else(by_value) {
             Some(Some(category)) => category,
-            None if takes_gaps && str::from_utf8(cell).is_ok_and(is_missing_marker) => MISSING_TEXT,
+            None if accepts_missing && str::from_utf8(cell).is_ok_and(is_missing_marker) => MISSING_TEXT,
             _ => cell,
         }
     }
@@ -136,7 +136,8 @@ mod tests {
         ] {
             assert_eq!(known.resolve(cell.as_bytes(), Cells::OfText, true), expected.as_bytes(), "{cell}");
         }
-        let of_word = [true, false].map(|takes_gaps| known.resolve(b"NA", Cells::OfText, takes_gaps));
+        let of_word =
+            [true, false].map(|accepts_missing| known.resolve(b"NA", Cells::OfText, accepts_missing));
         assert_eq!(of_word, [MISSING_TEXT, b"NA"]);
         assert!(known.is_unknown(b"private") && !known.is_unknown(MISSING_TEXT));
     }

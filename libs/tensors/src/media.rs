@@ -1,4 +1,4 @@
-//! Distinguishes text, images and other bytes by their content. Pure.
+//! Distinguishes text, images and other bytes by their content.
 
 use crate::bytes_elements;
 use crate::missing::MISSING_TEXT;

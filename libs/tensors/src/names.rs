@@ -46,7 +46,7 @@ pub fn are_same_name(name: &str, other: &str) -> bool {
     fn from_ascii(name: &str) -> impl Iterator<Item = u8> {
         name.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase())
     }
-    // Wide tables compare many names, and this needs no memory.
+    // This fast path does not allocate, which matters for tables with many columns.
     if name.is_ascii() && other.is_ascii() && from_ascii(name).next().is_some() {
         from_ascii(name).eq(from_ascii(other))
     } else {
@@ -54,7 +54,7 @@ pub fn are_same_name(name: &str, other: &str) -> bool {
     }
 }
 
-/// Converts to upper case first, because some letters have fewer forms there.
+/// Folds the case of a name. Going through upper case makes variants such as `σ` and `ς` equal.
 fn folded(name: &str) -> impl Iterator<Item = char> {
     name.chars().flat_map(char::to_uppercase).flat_map(char::to_lowercase)
 }

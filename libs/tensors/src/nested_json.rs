@@ -1,4 +1,4 @@
-//! Converts tensors between JSON, as users write it, and the raw bytes of the wire. Pure. The nesting gives
+//! Converts tensors between JSON, as users write it, and the raw bytes of the wire. The nesting gives
 //! the shape. Axes that are clear from the signature may be left out.
 
 use serde_json::Value;

@@ -51,7 +51,7 @@ pub fn marked_value(value: &Value) -> Option<f64> {
     value.as_object().filter(|object| object.len() == 1)?.get(MARK)?.as_f64().map(number)
 }
 
-/// Parses the name of such a number in a JSON string.
+/// Parses a non-finite number that was sent as a JSON string.
 pub fn named(name: &str) -> Option<f64> {
     match name {
         "NaN" => Some(f64::NAN),

@@ -49,7 +49,7 @@ impl<'a> ItemId<'a> {
         match elements::float(data_type, element) {
             Some(number) if !number.is_finite() => Self::Missing,
             Some(number) if number.abs() >= 2_f64.powi(significand_bits) => Self::Rounded,
-            // Also -0.
+            // This pattern matches -0 too, so both zeros get the same id.
             Some(0.0) => Self::Text(b"0"[..].into()),
             _ => Self::Text(elements::text(data_type, element)),
         }

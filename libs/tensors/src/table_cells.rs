@@ -1,10 +1,10 @@
 //! Extra value formats that batch tables and Kafka messages accept but requests do not, because their producers
 //! cannot correct and resend them.
 
-/// Further words for a missing number: PostgreSQL, MySQL and Hive write `\N`, offices a dash, SAS a point.
+/// Further words for a missing number: PostgreSQL, MySQL and Hive write `\N`, people type `-`, and SAS writes `.`.
 const MISSING_NUMBERS: [&str; 6] = ["\\N", "?", "-", ".", "n.a.", "#DIV/0!"];
 
-/// Whether the word means a missing number, although it makes its column one of text.
+/// Whether the word means a missing number. Type inference still treats a column with such a word as text.
 pub fn is_missing_number(text: &str) -> bool {
     MISSING_NUMBERS.contains(&text.trim())
 }

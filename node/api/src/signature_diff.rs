@@ -1,4 +1,4 @@
-//! Describes in one line how the inputs and outputs of two versions differ. Pure.
+//! Describes in one line how the inputs and outputs of two versions differ.
 
 use starling_domain::Signature;
 use starling_domain::models::{NameFinder, TensorSpec};
@@ -10,7 +10,7 @@ const SPELT_OUT_MAX: usize = 4;
 /// Maximum number of characters of a name that are shown.
 const NAME_CHARACTERS_MAX: usize = 60;
 
-/// Describes the differences if callers of `stable` would notice `candidate`. A rollout is then refused, and
+/// Describes the differences if `candidate` could break callers of `stable`. A rollout is then refused, and
 /// `starling ci` fails.
 pub fn incompatibility(stable: &Signature, candidate: &Signature) -> Option<String> {
     let is_new = |name: &String| earlier_spelling(stable, candidate, name).is_none();

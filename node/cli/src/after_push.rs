@@ -1,4 +1,4 @@
-//! Finds an equal version before a push, and describes the traffic after it. Pure.
+//! Finds an equal version before a push, and describes the traffic after it.
 
 use starling_api::{embedding_mix, version_settings};
 use starling_proto::admin::{Model, Version, VersionSettings};
@@ -18,8 +18,8 @@ pub fn same_version<'a>(
     })
 }
 
-/// Describes which versions get the traffic instead of a ready one, and which command changes that. `None` if
-/// the ready version gets all of it, or if the route has no weights.
+/// Describes which versions get the traffic instead of `label`, and which command changes that. `None` if
+/// the version `label` gets all of it, or if the route has no weights.
 pub fn traffic_hint(model: &Model, label: &str) -> Option<String> {
     let name = &model.name;
     let route = model.route.as_ref()?;

@@ -78,6 +78,7 @@ async fn compile(args: &CompileArgs) -> Result<(), CliError> {
     let not_compiled = |reason: &str| CliError::No(format!("{name} is not compiled: {reason}"));
     let engine = model.engine_note().unwrap_or_default();
     let Some(contents) = model.compiled_file() else {
+        // If the model fell back to Python, the engine's note gives the reason after "because".
         return Err(match engine.split_once("because ") {
             _ if engine.starts_with(CHAIN_NOTE) => {
                 not_compiled("only pickles compile; compile them alone, and use that file as a step")

@@ -61,8 +61,8 @@ pub async fn run(server: &str, args: &ConnectionArgs) -> Result<(), CliError> {
     })
 }
 
-/// `dialled` has the spellings of the gRPC address that responded. Over TLS, a certificate proves who owns a
-/// port, so the host that the user has named is tried too.
+/// `dialled` has the gRPC address that responded, both as given and as resolved. Over TLS, the list starts with the
+/// REST port at `tls_host`, the host that the user named. This guess is safe, because the certificate is verified.
 fn rest_addresses(mut nodes: Vec<Node>, dialled: &[String], tls_host: Option<&str>) -> Vec<String> {
     // The connected node comes first, and dead or draining nodes last.
     nodes.sort_by_key(|node| (!dialled.contains(&node.grpc_address), !node.alive || node.draining));

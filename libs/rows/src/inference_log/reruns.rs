@@ -11,8 +11,8 @@ use datafusion::arrow::datatypes::DataType;
 use super::scan::{LogField, LogFiles};
 use crate::RowsError;
 
-/// Callers can send any parameter, but cannot choose their principal.
-const JOB: &str = "job:";
+/// A job's rows are recognized by their principal, because a caller can forge parameters but not the principal.
+const JOB_PRINCIPAL_PREFIX: &str = "job:";
 /// The SQL condition for rows that jobs have logged.
 pub const JOB_ROWS_CONDITION: &str = "principal LIKE 'job:%'";
 
@@ -25,7 +25,7 @@ impl SupersededRuns {
     fn among(runs: BTreeSet<[String; 3]>) -> Self {
         let mut superseded = Self::default();
         for ([job, time, run], [next_job, next_time, _]) in runs.iter().zip(runs.iter().skip(1)) {
-            if job.starts_with(JOB) && (job, time) == (next_job, next_time) {
+            if job.starts_with(JOB_PRINCIPAL_PREFIX) && (job, time) == (next_job, next_time) {
                 superseded.0.entry(job.clone()).or_default().insert(run.clone());
             }
         }
@@ -35,7 +35,7 @@ impl SupersededRuns {
     /// Considers the runs that have logged from this time on.
     pub(crate) async fn in_log(log: &LogFiles, from_us: i64) -> Result<Self, RowsError> {
         let mut runs = BTreeSet::new();
-        // Rows of earlier releases have only the time. No period is written like a time.
+        // Earlier releases logged only `scheduled_for`. Times and periods differ in format, so they can share one set.
         for time in ["scheduled_for", "scheduled_period"].map(parameter) {
             if !log.types_of(&time).is_empty() {
                 Self::add_runs(log, from_us, time, &mut runs).await?;
@@ -61,7 +61,7 @@ impl SupersededRuns {
                 let mut last = None;
                 for ((job, time), id) in jobs.iter().zip(times).zip(ids) {
                     if let (Some(job), Some(time), Some(id)) = (job, time, id)
-                        && job.starts_with(JOB)
+                        && job.starts_with(JOB_PRINCIPAL_PREFIX)
                         && last.replace([job, time, id]) != last
                     {
                         runs.insert([job, time, id].map(str::to_owned));
@@ -116,7 +116,7 @@ fn parameter(name: &str) -> LogField {
     LogField::named("parameters", name).spelled_exactly(true)
 }
 
-/// Jobs log strings. Other types of a field are from callers.
+/// Picks the strings from `types`, which has one array for each type of a field. Jobs log these fields only as strings.
 fn texts(types: &[ArrayRef]) -> Option<StringArray> {
     let texts = types.iter().find(|values| values.data_type().is_string())?;
     Some(cast(texts, &DataType::Utf8).ok()?.as_string().clone())

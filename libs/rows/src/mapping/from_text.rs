@@ -23,7 +23,8 @@ pub(super) struct Numbers {
 pub(super) fn read(texts: &StringArray, element: Element) -> Numbers {
     let mut invalid = Reasons::new();
     let mut missing = 0;
-    // Nearly all values are plain numbers, which `$plain` reads; `$parse` knows all other forms.
+    // `$plain` is the fast path for plain numbers, which nearly all values are. `$parse` is the slow path for all other
+    // forms. `$words` describes the expected value in the error message.
     macro_rules! read {
         ($builder:ty, $plain:expr, $parse:expr, $words:expr) => {{
             let mut builder = <$builder>::with_capacity(texts.len());

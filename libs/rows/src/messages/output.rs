@@ -8,18 +8,18 @@ use serde_json::Value;
 use crate::mapping::from_tensors;
 use crate::model::Tensor;
 
-/// Builds the output message for each row of `outputs`. `taken` are the names of the copied fields in
-/// ascending order, and each of `rows` has their JSON.
+/// Builds the output message for each row of `outputs`. `copied_names` lists, in ascending order, the fields that are
+/// copied from the input message. Each item of `rows` yields the JSON values of those fields.
 pub fn write<'a>(
-    taken: &[String],
+    copied_names: &[String],
     rows: impl ExactSizeIterator<Item = impl Iterator<Item = &'a str>>,
     outputs: &[Tensor],
 ) -> Result<Vec<Vec<u8>>, String> {
-    let columns = from_tensors::columns(outputs, rows.len(), taken, &[])?;
+    let columns = from_tensors::columns(outputs, rows.len(), copied_names, &[])?;
     let options = EncoderOptions::default();
     // The fields in the order of their names. `None` represents a field of the message.
     let mut fields: BTreeMap<&str, Option<NullableEncoder<'_>>> =
-        taken.iter().map(|name| (name.as_str(), None)).collect();
+        copied_names.iter().map(|name| (name.as_str(), None)).collect();
     for (field, values) in &columns {
         let encoder = make_encoder(field, values, &options).map_err(|error| error.to_string())?;
         fields.insert(field.name(), Some(encoder));
@@ -27,7 +27,7 @@ pub fn write<'a>(
     let mut fields: Vec<(String, Option<NullableEncoder<'_>>)> =
         fields.into_iter().map(|(name, values)| (Value::from(name).to_string(), values)).collect();
     let mut answers: Vec<Vec<u8>> = Vec::with_capacity(rows.len());
-    for (row, mut kept) in rows.enumerate() {
+    for (row, mut copied_values) in rows.enumerate() {
         // Most predictions are about as long as the one before.
         let mut text = Vec::with_capacity(answers.last().map_or(0, |before| before.len() + 16));
         for (name, values) in &mut fields {
@@ -36,7 +36,7 @@ pub fn write<'a>(
             text.push(b':');
             match values {
                 Some(values) => push_value(values, row, &mut text),
-                None => text.extend_from_slice(kept.next().unwrap_or("null").as_bytes()),
+                None => text.extend_from_slice(copied_values.next().unwrap_or("null").as_bytes()),
             }
         }
         text.extend_from_slice(if text.is_empty() { b"{}" } else { b"}" });

@@ -4,7 +4,7 @@
 const SUM_TOLERANCE: f64 = 1e-2;
 /// A probability that was computed as 1 minus another may be below 0 by this much.
 const ROUNDING: f64 = 2e-3;
-/// A regression on 0 and 1 may leave that range by this much. Its threshold is not 0.
+/// A regression trained on the labels 0 and 1 may predict this far outside that range. Such values are not logits.
 const OVERSHOOT: f64 = 0.25;
 
 #[derive(Debug, Default)]

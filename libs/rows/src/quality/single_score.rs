@@ -11,7 +11,7 @@ pub(super) struct ScoresByClass<Class> {
 }
 
 impl<Class: Clone + PartialEq> ScoresByClass<Class> {
-    /// Ignores a model with several scores, and stops collecting once it has a third class.
+    /// Does nothing unless the row has exactly one score and at most two classes have been seen so far.
     pub(super) fn add(&mut self, class: &Class, scores: &[f64]) {
         let (&[score], ..=2) = (scores, self.classes.len()) else { return };
         match self.classes.iter_mut().find(|(known, _)| known == class) {

@@ -1,4 +1,5 @@
-//! Refuses a feature of a Delta table only if the table uses it. The library refuses all that the protocol lists.
+//! Refuses a feature of a Delta table only if the table uses it. The Delta library would refuse an unsupported
+//! feature as soon as the table's protocol lists it.
 
 use buoyant_kernel::table_properties::TableProperties;
 use deltalake_core::DeltaTable;
@@ -6,7 +7,8 @@ use deltalake_core::kernel::transaction::TableReference;
 use deltalake_core::kernel::{EagerSnapshot, Metadata, Protocol};
 use serde_json::Value;
 
-/// A writer that only adds and removes entire files needs no change files. [`unsupported_in_use`] checks the other three.
+/// Features that the protocol may list. `changeDataFeed` requires nothing of a writer that only adds and removes entire
+/// files. [`unsupported_in_use`] checks whether the table uses one of the other three.
 const ACCEPTED: [&str; 4] = ["changeDataFeed", "invariants", "checkConstraints", "generatedColumns"];
 
 /// A snapshot whose protocol omits the accepted features. That protocol is only checked, and never committed.

@@ -1,4 +1,5 @@
-//! Checks whether a destination has rows. The output of a run without rows blocks no later run.
+//! Checks whether a destination has rows. Files that a run wrote without any rows do not count, so that they do not
+//! keep a later run from writing there.
 
 use datafusion::parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
 
@@ -6,7 +7,7 @@ use super::{Destination, SinkFormat, SinkTarget, delta};
 use crate::RowsError;
 use crate::storage::Folder;
 
-/// A Parquet file ends with the length of its footer, and four letters.
+/// A Parquet file ends with the length of its footer, followed by `PAR1`.
 const TAIL_BYTES: u64 = 8;
 /// A larger file in another format is taken to have rows.
 const HEADER_BYTES_MAX: u64 = 1 << 20;
@@ -27,7 +28,7 @@ pub async fn has_rows(target: &SinkTarget) -> Result<bool, RowsError> {
     }
 }
 
-/// A file that no run has written counts as rows.
+/// Runs name their files `part-…`. Any other file is assumed to have rows, without being read.
 pub(super) async fn any_has_rows(folder: &Folder, files: &[String]) -> Result<bool, RowsError> {
     for file in files {
         if !file.starts_with("part-") || !is_empty(folder, file).await? {

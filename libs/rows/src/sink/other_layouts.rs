@@ -6,8 +6,8 @@ use crate::RowsError;
 use crate::address::{EnclosingTable, Partition, PartitionValue, TableKind, parse_equal, partition_value};
 use crate::storage::Folder;
 
-/// Returns a folder other than `name` whose files readers count to the same partition. A folder that cannot be listed
-/// is taken to have none, because a process may have access only to its partition.
+/// Returns another folder that readers would treat as the same partition as the folder `name`. A folder that cannot
+/// be listed is assumed to be empty, because a process may have access only to its own partition.
 pub(super) async fn same_partition(name: &str, format: SinkFormat) -> Option<String> {
     let (root, Partition(wanted)) = Partition::at_end_of(name, |_| true);
     if wanted.is_empty() {
@@ -45,7 +45,7 @@ pub(super) async fn outside_new_table(root: &str) -> Result<Option<String>, Rows
     let Some(file) = folder.any_parquet_file().await? else { return Ok(None) };
     let is_foreign = match EnclosingTable::new(&format!("{root}/{file}"), TableKind::ALL).await? {
         Some(table) => table.inside.len() < file.split('/').count(),
-        // Spark gives its files the same names as the library for Delta tables does.
+        // Both Spark and the Delta library put `-c000.` in file names. Only Spark writes with `parquet-mr`.
         None if file.contains("-c000.") => {
             let footer = parquet_footer(&folder, &file).await.ok().flatten();
             footer

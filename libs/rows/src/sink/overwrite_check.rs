@@ -48,7 +48,7 @@ impl SinkTarget {
         }
     }
 
-    /// Writers give each file of a table a name of its own.
+    /// The names of the Delta table's files that this target replaces. They are unique even without their folders.
     async fn replaced_file_names(&self, table: &str) -> Result<BTreeSet<String>, RowsError> {
         let Some(folder) = Folder::existing(table)? else { return Ok(BTreeSet::new()) };
         let table = delta::writable(&folder, self).await?;

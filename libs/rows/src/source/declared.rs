@@ -21,7 +21,7 @@ pub(crate) struct SourceColumn<'a> {
     pub declared: Option<&'a DataType>,
     /// Whether the values come from the names of folders, or from a table's log.
     pub is_partition: bool,
-    /// Whether the values can be read as a text file has them.
+    /// Whether the values are also available as the unparsed strings of a text file.
     pub has_cells: bool,
 }
 

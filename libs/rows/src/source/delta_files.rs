@@ -79,7 +79,7 @@ pub(super) async fn list(address: &str, wanted: &BTreeSet<Vec<String>>) -> Resul
             return Err(RowsError::file(address, reason));
         }
         let name = format!("{}/{}", address.trim_end_matches('/'), file.path());
-        // The protocol gives the names of folders no meaning.
+        // Partition values come from the Delta log, because the protocol gives folder names no meaning.
         let mut values = file.partition_values_map();
         let own = columns
             .iter()

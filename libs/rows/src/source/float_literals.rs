@@ -1,4 +1,5 @@
-//! Rounds a literal that SQL compares with a `float32`. Otherwise a value that was sent as 0.3 is greater than 0.3.
+//! Rounds a literal that SQL compares with a `float32`. Otherwise `x > 0.3` would hold for an `x` that was sent as 0.3,
+//! because the nearest `float32` is slightly larger than the `float64` literal.
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::tree_node::{Transformed, TreeNode as _};

@@ -55,7 +55,7 @@ pub(super) struct RecognisedSource {
     pub note: Option<String>,
 }
 
-/// The format alone. Workbooks are not read for it, which would take as long as reading their rows.
+/// Returns only the format. A workbook counts as CSV and is not opened, which would take as long as reading its rows.
 pub(super) fn recognise(source: ByteSource) -> Result<InputFormat, String> {
     let (head, source) = peek(source, HEAD_BYTES).map_err(|error| error.to_string())?;
     if workbook::is_workbook(&head) {
@@ -80,7 +80,7 @@ pub(super) fn recognise_source(
     if avro_file::is_avro(&head) {
         return Ok(RecognisedSource { format: InputFormat::Avro, source, note: None });
     }
-    // A header may begin with the same letters, as `ORCID` does.
+    // A CSV header may begin with the magic bytes of another format, as `ORCID` begins with `ORC`.
     let is_text = head.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
     if let Some((_, reason)) = NON_TABLE_FORMATS.iter().find(|(begin, _)| !is_text && head.starts_with(begin))
     {

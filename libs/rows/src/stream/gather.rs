@@ -37,7 +37,7 @@ impl GatheredBatch {
         let mut batch = Self { messages, ..Self::default() };
         let rebalances = &reader.context().rebalances;
         while batch.messages.len() < at_most && bytes < BYTES_MAX && batch.error.is_none() {
-            // A message that has arrived needs no clock read.
+            // The timeout is computed lazily, so that the clock is not read if a message is already buffered.
             let timeout =
                 || first_received_at.map_or(IDLE, |first| BATCH_WAIT_MAX.saturating_sub(first.elapsed()));
             let wait = || if rebalances.has_offer() { None } else { reader.poll(timeout()) };

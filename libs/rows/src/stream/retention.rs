@@ -4,11 +4,11 @@
 use std::time::{Duration, Instant};
 
 /// Time after which the settings of a topic are read again.
-const RETRY_INTERVAL: Duration = Duration::from_mins(10);
+const REFRESH_INTERVAL: Duration = Duration::from_mins(10);
 /// Time that a warning stays active after its last cause.
 pub(super) const WARN_FOR: Duration = Duration::from_hours(1);
 /// Younger messages are not checked, because no topic deletes them.
-const YOUNG_MS: i64 = 60_000;
+const CHECKED_AGE_MS_MIN: i64 = 60_000;
 
 /// Retention of the topic that is written, and the last warning.
 #[derive(Default)]
@@ -28,11 +28,11 @@ impl Retention {
         age_ms: i64,
         query: impl FnOnce() -> Option<i64>,
     ) {
-        if age_ms < YOUNG_MS {
+        if age_ms < CHECKED_AGE_MS_MIN {
             return;
         }
         let kept_ms = match self.last_query {
-            Some((at, kept_ms)) if at.elapsed() < RETRY_INTERVAL => kept_ms,
+            Some((at, kept_ms)) if at.elapsed() < REFRESH_INTERVAL => kept_ms,
             _ => {
                 let kept_ms = query();
                 self.last_query = Some((Instant::now(), kept_ms));

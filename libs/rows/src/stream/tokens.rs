@@ -21,7 +21,7 @@ pub(super) const PREFIX: &str = "sasl.oauthbearer.";
 const EXTENSIONS: &str = "sasl.oauthbearer.extensions";
 /// Longest wait for a token.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-const TTL: Duration = Duration::from_mins(5);
+const DEFAULT_TOKEN_TTL: Duration = Duration::from_mins(5);
 const REFUSAL_CHARACTERS_MAX: usize = 200;
 
 /// Source of tokens, configured by the properties that librdkafka has for it.
@@ -116,7 +116,7 @@ impl TokenProvider {
         }
         // The parser's error may quote the token.
         let answer: TokenResponse = serde_json::from_str(&text).map_err(|_| "its response is not a token")?;
-        let duration = answer.expires_in.map_or(TTL, Duration::from_secs);
+        let duration = answer.expires_in.map_or(DEFAULT_TOKEN_TTL, Duration::from_secs);
         let now = Timestamp::now().to_millis().unwrap_or_default();
         Ok(OAuthToken {
             token: answer.access_token,

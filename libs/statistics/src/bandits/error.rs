@@ -6,7 +6,7 @@ use super::ArmId;
 use crate::apportion::ApportionError;
 use crate::error::InferenceError;
 
-/// Reason why a policy or sums lead to no probabilities.
+/// Reason why the arms' probabilities cannot be computed from a policy and the sums of their rewards.
 #[derive(Debug, Clone, PartialEq, Error)]
 pub enum BanditError {
     #[error("{what} is {got}, but must be {expected}")]
@@ -46,7 +46,7 @@ pub enum BanditError {
         /// Largest possible number of arms.
         limit: usize,
     },
-    /// The rewards are impossible for successes and failures.
+    /// The rewards are modelled as successes and failures, but their mean is not between 0 and 1.
     #[error("the rewards of {arm} sum to {sum} over {count}: each reward must be between 0 and 1")]
     NotSuccesses {
         arm: ArmId,

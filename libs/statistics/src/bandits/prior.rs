@@ -11,7 +11,7 @@ use super::belief::Belief;
 use super::discount::Discounted;
 use super::error::BanditError;
 
-/// Tolerance for sums of rates outside of 0 to 1, relative to the count, for rounding errors.
+/// Rounding errors may put the mean of Bernoulli rewards this far below 0 or above 1.
 const ROUNDING: f64 = 1e-9;
 
 /// Belief about a mean and about the noise. `mean` has the weight of `strength` observations. The noise is

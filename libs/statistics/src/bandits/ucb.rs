@@ -30,7 +30,8 @@ pub fn ucb1(arms: &[ArmTotals], alpha: f64) -> Vec<f64> {
     arms.iter().map(index).collect()
 }
 
-/// Gives everything to the arm with the highest index, or the first of them. If some arms were never chosen,
+/// `indexes` has each arm's upper confidence bound, from [`ucb1`]. Gives all traffic to the arm with the highest
+/// bound, or to the first such arm in a tie. If some arms were never chosen,
 /// they share the traffic evenly, since a batch can try all of them.
 #[must_use]
 pub fn highest_takes_all(indexes: &[f64]) -> Vec<f64> {

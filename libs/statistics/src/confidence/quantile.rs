@@ -1,7 +1,7 @@
 //! Computes the ranks that enclose a quantile at every evaluation. It is used for latencies, which have no
 //! bound and no useful variance.
 //!
-//! The number of values at or below the p-quantile is a sum of coins with rate p. The beta-binomial boundary
+//! The number of values at or below the p-quantile is binomial with rate p. The beta-binomial boundary
 //! limits at all times how far that number deviates from n p (Howard & Ramdas, Bernoulli 2022,
 //! arXiv:1906.09712). The values at the resulting ranks enclose the quantile.
 
@@ -41,7 +41,7 @@ pub fn quantile_ranks(
     Ok(RankInterval { lower: (lower >= 1).then_some(lower), upper: (upper <= count).then_some(upper) })
 }
 
-/// Number of values from which on the largest one is an upper bound of the `quantile` at every evaluation.
+/// Number of values needed before the largest one is an upper bound of the `quantile` at every later evaluation.
 /// All n values are below the quantile with a chance of pⁿ, and the largest value never decreases. `None` for
 /// the quantile 1, which has no bound.
 #[must_use]

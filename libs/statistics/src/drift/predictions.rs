@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::distribution::normal_upper_quantile;
 
-/// The days of the baseline: the same weekday, or else the days before.
+/// The ages of the baseline's days: the same weekday in the last four weeks or, failing that, the previous six days.
 pub const BASELINES: [&[u32]; 2] = [&[7, 14, 21, 28], &[1, 2, 3, 4, 5, 6]];
 const ROWS_MIN: f64 = 50.0;
 const FALSE_ALARM_RATE: f64 = 0.001;
@@ -60,7 +60,7 @@ pub fn change_of_mean(days: &BTreeMap<u32, Sums>) -> Option<Change> {
         if sums.sum > 0.0 {
             (sums.mean(), (sums.squares / sums.sum.powi(2) - 1.0 / sums.rows).max(0.0))
         } else {
-            // As for a class that is gone.
+            // All scores are 0. Count half a typical score, as `change_of_classes` counts half a row.
             (0.5 * typical / sums.rows, 2.0)
         }
     })

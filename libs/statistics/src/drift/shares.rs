@@ -73,7 +73,8 @@ fn histogram(reference: &[Bin], sorted: &[f64]) -> Option<BinShares> {
     Some(BinShares::Numbers { low, high: low + width * count as f64, bins })
 }
 
-/// Takes the numbers of each bin to be spread evenly around their mean, with their standard deviation.
+/// Estimates the share of numbers up to `limit`. Each bin is modelled as a uniform distribution with the bin's mean and
+/// standard deviation, which reaches √3 deviations to each side.
 fn share_up_to(bins: &[Bin], limit: f64) -> f64 {
     let mut lower = f64::NEG_INFINITY;
     let mut count = 0.0;

@@ -31,6 +31,7 @@ impl ClassSample {
                 let metrics = if self.is_binary() { &METRICS[..SCORELESS_METRIC_COUNT] } else { &METRICS };
                 (LabelledSample::Classes(self.against_rest(class)).measure_all(metrics, units, &own), &own)
             };
+            // A binary classifier has only one column of scores, which is that of class 1.
             let column = class.saturating_sub(usize::from(self.is_binary()));
             let curve = ranking.get().zip(self.scores.as_ref().ok());
             let curve =

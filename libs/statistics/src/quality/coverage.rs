@@ -3,9 +3,8 @@
 
 use super::ClassCoverage;
 
-/// A difference must exceed this many standard errors. A gate evaluates once, but tests every version and
-/// class.
-const ERRORS_MIN: f64 = 4.5;
+/// A difference must exceed this many standard errors. The limit is high because every version and class is tested.
+const Z_SCORE_MIN: f64 = 4.5;
 /// A smaller class gives too little evidence.
 const CLASS_ROWS_MIN: u64 = 100;
 /// Coverage differs clearly between classes by this difference, or by this ratio.
@@ -52,11 +51,11 @@ impl Coverage {
     /// observation.
     #[must_use]
     pub fn unevenness(&self, rows_per_unit: f64) -> Option<String> {
-        let errors_min = ERRORS_MIN * rows_per_unit.max(1.0).sqrt();
-        self.by_class(errors_min).or_else(|| self.by_score(errors_min))
+        let z_score_min = Z_SCORE_MIN * rows_per_unit.max(1.0).sqrt();
+        self.by_class(z_score_min).or_else(|| self.by_score(z_score_min))
     }
 
-    fn by_class(&self, errors_min: f64) -> Option<String> {
+    fn by_class(&self, z_score_min: f64) -> Option<String> {
         let rows = self.classes.iter().map(|class| class.rows as f64).sum::<f64>();
         let labelled = self.classes.iter().map(|class| class.labelled_rows as f64).sum::<f64>();
         let overall_share = labelled / rows;
@@ -68,7 +67,7 @@ impl Coverage {
             let error = (overall_share * (1.0 - overall_share) * (1.0 / count + 1.0 / (rows - count))).sqrt();
             let difference = (own - others).abs();
             let is_clear = difference > DIFFERENCE_MIN || own.max(others) > RATIO_MIN * own.min(others);
-            (is_clear && difference > errors_min * error).then(|| {
+            (is_clear && difference > z_score_min * error).then(|| {
                 let name = class.predicted.escape_debug();
                 let own = own * 100.0;
                 let others = others * 100.0;
@@ -77,7 +76,7 @@ impl Coverage {
         })
     }
 
-    fn by_score(&self, errors_min: f64) -> Option<String> {
+    fn by_score(&self, z_score_min: f64) -> Option<String> {
         let labelled = self.labelled;
         let unlabelled = self.unlabelled;
         let mut all = self.labelled;
@@ -85,7 +84,7 @@ impl Coverage {
         let deviation = (all.squares / all.rows).sqrt();
         let error = deviation * (1.0 / labelled.rows + 1.0 / unlabelled.rows).sqrt();
         let is_clear = (labelled.mean - all.mean).abs() > SHIFT_MIN * deviation;
-        (is_clear && (labelled.mean - unlabelled.mean).abs() > errors_min * error).then(|| {
+        (is_clear && (labelled.mean - unlabelled.mean).abs() > z_score_min * error).then(|| {
             format!("the mean score is {:.3} with a label, and {:.3} without", labelled.mean, unlabelled.mean)
         })
     }

@@ -44,7 +44,8 @@ pub fn add_failures(failed: &mut [bool], share: f64, hash_of: impl Fn(usize) -> 
 
 impl LabelledSample {
     /// Replaces the predictions of the `failed` rows by a wrong class, the worst score for their label, or the largest
-    /// error. `other` has the same rows, and is never worse on one of them.
+    /// error. `other` is the compared version's sample of the same rows. The worst values are taken over both samples,
+    /// so that a failed row never does better than it does in `other`.
     #[must_use]
     pub fn with_worst(mut self, failed: &[bool], other: &Self) -> Self {
         match (&mut self, other) {

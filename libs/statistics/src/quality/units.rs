@@ -49,7 +49,7 @@ impl Units {
         self.ranges(rows).map(|unit| unit.map(&term).sum::<f64>().powi(2)).sum()
     }
 
-    /// Fails unless enough units have a row that counts. `what` names these rows.
+    /// Fails unless `UNITS_MIN` units have a row for which `counts` is true. `what` names such rows in the error.
     pub(super) fn require(
         &self,
         rows: usize,

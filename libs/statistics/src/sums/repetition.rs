@@ -19,11 +19,11 @@ use crate::error::InferenceError;
 /// The repetition in some arms, over the strata that all of them have data for.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Repetition {
-    /// Number of equally active units with the same evidence, in the arm with the fewest.
+    /// Effective number of units: how many equally active units would give as much evidence. The minimum over the arms.
     pub units: f64,
-    /// Number of rewards with the evidence of one independent reward, at least 1.
+    /// How many rewards together give as much evidence as one independent reward; at least 1.
     pub design_effect: f64,
-    /// Average number of rewards from the unit of a reward, at least 1.
+    /// For a reward picked at random, the expected number of rewards that its unit has sent; at least 1.
     pub per_unit: f64,
 }
 

@@ -3,8 +3,8 @@
 //!
 //! Both quantiles are enclosed by ranks ([`quantile_ranks`](crate::confidence::quantile_ranks)), with half of
 //! the level for each. The ratio is between the quotients of the ends. With few requests, the upper rank
-//! exceeds their number. Then the largest value is used as the bound as soon as pⁿ permits it. So a candidate
-//! that is ten times slower fails after a few hundred requests.
+//! exceeds their number. Then the largest value is used as the bound as soon as it is unlikely enough that all values
+//! are below the quantile. So a candidate that is ten times slower fails after a few hundred requests.
 //!
 //! Proving that a ratio of 99th percentiles is below 1.2 can take hundreds of thousands of requests. Use
 //! [`Plausible`](super::RequiredEvidence::Plausible) in this case.
@@ -80,8 +80,8 @@ fn enclose(
     let error = values.relative_error();
     let nearest = ((quantile.get() * count as f64).ceil() as u64).clamp(1, count);
 
-    let largest_bounds = largest_value_bounds_from(quantile, half).is_some_and(|from| count >= from);
-    let upper_rank = if largest_bounds { ranks.upper.or(Some(count)) } else { ranks.upper };
+    let is_largest_a_bound = largest_value_bounds_from(quantile, half).is_some_and(|from| count >= from);
+    let upper_rank = if is_largest_a_bound { ranks.upper.or(Some(count)) } else { ranks.upper };
     let upper = upper_rank.map_or(f64::INFINITY, |rank| values.at_rank(rank) * (1.0 + error));
     let lower = ranks.lower.map_or(0.0, |rank| values.at_rank(rank) * (1.0 - error));
     let value = positive("a quantile of latencies", values.at_rank(nearest))?;

@@ -1,4 +1,4 @@
-//! Applies the option `categories`, by which a version states the categories that its file does not have.
+//! Applies the option `categories`, with which the user lists the categories that a model file does not store.
 
 use std::collections::{BTreeMap, HashSet};
 

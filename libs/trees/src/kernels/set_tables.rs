@@ -6,12 +6,12 @@ use super::blocks::{BLOCK_ROWS, Bytes};
 use super::sets::KeySet;
 use crate::heap::{bytes_of, bytes_with};
 
-/// The eighth bit is the sign, which a comparison of bytes would misread.
+/// Maximum number of sets in one table. The eighth bit stays unused, because a comparison would read it as a sign.
 const TABLE_SETS_MAX: usize = 7;
 /// Maximum number of tables of a model. Each takes a column of [`BLOCK_ROWS`] bytes during a call.
 const TABLES_MAX: usize = 1 << 16;
 const BYTES_MAX: usize = 1 << 26;
-/// A table of this size can be read with a byte, and without a check of its bounds.
+/// Minimum size of a table. One of exactly this size can be indexed by a `u8` without a bounds check.
 const SHORT: usize = 256;
 
 #[derive(Debug)]

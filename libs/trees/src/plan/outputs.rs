@@ -16,7 +16,7 @@ pub struct Output {
     pub labels: Option<Vec<Vec<u8>>>,
 }
 
-/// Takes some members through steps of their own, and then adds up their numbers or puts them side by side.
+/// Post-processes the scores of some members separately, and then sums or concatenates the results.
 #[derive(Debug)]
 pub(super) struct Join {
     pub parts: Vec<Part>,

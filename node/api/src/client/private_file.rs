@@ -34,7 +34,7 @@ pub fn write(path: &Path, content: &impl Serialize) -> Result<(), ClientError> {
     }
     let text = serde_json::to_vec_pretty(content).map_err(|error| ClientError::Local(error.to_string()))?;
     let temp_path = path.with_extension("new");
-    // Other users might have opened a file that an earlier process left.
+    // A leftover temporary file is not reused, because another user might have it open.
     let _ = fs::remove_file(&temp_path);
     let written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path);
     written.and_then(|mut file| file.write_all(&text)).map_err(|error| failed(path, &error))?;

@@ -40,7 +40,8 @@ pub fn read_for_service(
         parsed.map_err(|error| error.to_string().into()).and_then(|_| read_as_written(body, schema, dialect));
     let mut read = match strict {
         Ok(read) => {
-            // A rebuilt call adds the envelope that the caller has left out.
+            // `Translated` makes the node rebuild the call from the tensors. That adds the envelope (the JSON around
+            // the rows) if the caller has left it out.
             let is_bare = schema.envelope.is_some() && unwrapped.is_none();
             // A rebuilt call also leaves out the pass-through fields.
             let is_pass_through = |name: &str| schema.field(name).is_some_and(|field| !field.is_input());
@@ -83,7 +84,7 @@ pub fn read_for_service(
 fn classify_layout(body: Json<'_>, read: &RowsRequest, schema: &RequestSchema) -> BodyForm {
     let entry = |key: &str| body.entries().find(|(name, _)| name == key).map(|(_, value)| value);
     let (form, rows) = match (read.form, body.kind()) {
-        // No format has this form, so only the service knows whether it takes it.
+        // A single row as a plain list fits no known layout, so only the service can tell whether it is valid.
         (AnswerForm::Row, JsonKind::List) => return BodyForm::Unknown,
         (AnswerForm::Row, _) => (BodyForm::Row, None),
         (AnswerForm::Rows, JsonKind::List) => (BodyForm::Rows, Some(body)),

@@ -26,8 +26,8 @@ pub(super) fn require_only_rows(unwrapped: &Unwrapped<'_>) -> Result<(), Request
         .into())
 }
 
-/// In the rows of the response, dotted names become nested objects, and the only output of a service a plain
-/// value.
+/// Puts the response into the envelope. In each row, dotted names become nested objects. A row whose single field is
+/// `ONLY_OUTPUT` becomes the value of that field.
 pub fn wrap_response_rows(envelope: &Envelope, form: AnswerForm, response: String) -> String {
     let mut json = String::with_capacity(response.len());
     match (form, Json::parse(response.as_bytes())) {

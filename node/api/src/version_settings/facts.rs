@@ -1,5 +1,5 @@
 //! Decides which file-specific options of the live version apply to a retrained model. Settings are always
-//! inherited, but column names, example rows, categories and classes describe the old training data. Pure.
+//! inherited, but column names, example rows, categories and classes describe the old training data.
 
 use serde_json::{Map, Value};
 use starling_domain::Signature;

@@ -16,7 +16,7 @@ const OPTIONS_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ModelFiles {
-    /// The SHA-256 of each file by its name. The name is empty if there is only one, because it then has no meaning.
+    /// The SHA-256 of each file by its name. A lone file is stored under the empty name, since its name is irrelevant.
     digests: BTreeMap<String, Vec<u8>>,
     pub options: Map<String, Value>,
     /// The SHA-256 of the sample file, if it has column types. They decide the precision, which no signature shows.

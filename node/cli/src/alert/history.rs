@@ -28,7 +28,8 @@ pub async fn run(server: &str, name: String, since: Option<Duration>) -> Result<
     let later = WatchResourcesRequest { after_index, ..WatchResourcesRequest::default() };
     // Read after the alerts, because a message follows the event that it is about.
     let deliveries = Deliveries::new(&details(server, "Contact", later).await?);
-    let declared = all(&mut resources(server).await?, "Contact".to_owned(), false).await?;
+    let allow_stale = false;
+    let declared = all(&mut resources(server).await?, "Contact".to_owned(), allow_stale).await?;
     let declared = declared.into_iter().map(|contact| contact.name).collect();
     output::print_table(COLUMNS, alerts.iter().map(|change| row(change, &deliveries, &declared)).collect())
 }
@@ -45,7 +46,7 @@ async fn details(
     while let Some(change) = changes.message().await? {
         match change.happened.as_str() {
             "detail" => details.push(change),
-            // The contacts are read afterwards, and would repeat the warning.
+            // Part of the history is lost. Warn only for alerts, so that the call for contacts does not warn again.
             "lost" if kind == "Alert" => output::note(&format!("warning: {}", change.about)),
             _ => {}
         }

@@ -87,7 +87,7 @@ pub async fn record(
     route: &Weights,
     before: Option<&Model>,
 ) -> Result<(), CliError> {
-    // Older nodes keep no record.
+    // Nodes of older releases do not store a declared route, so there is nothing to update if it is `None`.
     let needs_update = |model: &Model| {
         model.declared_route.as_ref().is_some_and(|declared| !is_same(route, &declared.weights, model))
     };
@@ -104,7 +104,7 @@ pub async fn record(
         request_id: new_request_id(),
     };
     match client.declare_route(request).await {
-        // Applying an unchanged manifest needs no permission to change anything.
+        // `PermissionDenied` is ignored, so that a user without write permission can apply an unchanged manifest.
         Err(status) if status.code() != Code::PermissionDenied => Err(status.into()),
         _ => Ok(()),
     }

@@ -46,7 +46,7 @@ impl EarlierDocuments {
     ) -> Result<(), CliError> {
         let now = current_model(&mut admin(server).await?, &manifest.name).await?;
         let weights = |model: &Option<Model>| Some(model.as_ref()?.route.as_ref()?.weights.clone());
-        // Traffic that has moved needs the new documents.
+        // If the traffic split has already changed, the versions that now serve need the new documents.
         if weights(&now) != weights(before) {
             return Ok(());
         }

@@ -1,5 +1,5 @@
 //! Builds the temporary inference logging configuration (`capture`) that applies while `apply` changes a model. It
-//! drops or hashes every field that the stored or the declared configuration does. Pure.
+//! drops or hashes every field that the stored or the declared configuration drops or hashes.
 
 use serde_json::Value;
 use starling_control::catalog::KINDS;

@@ -1,5 +1,5 @@
 //! Orders the changes of `apply` so that, after each of them, the versions with traffic have all that they need,
-//! and nothing is logged that the old or the new manifests exclude. Pure. A binding fills a model input from a
+//! and nothing is logged that the old or the new manifests exclude. A binding fills a model input from a
 //! lookup, which is a feature store.
 
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ pub struct Rebinding {
 }
 
 /// `stored` has the cluster's bindings, and `captures` its inference logging configurations, both by model.
-/// Rollouts follow these steps.
+/// Rollouts are not among the steps, and start after the last one.
 pub fn steps(
     declared: &[Document],
     stored: &BTreeMap<String, Bindings>,

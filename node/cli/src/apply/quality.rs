@@ -29,7 +29,7 @@ pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError>
             })?;
         }
     }
-    // A node of an older release does not know the kind, and refuses the document itself.
+    // A node of an older release cannot list `Quality` documents. It will refuse them when they are applied.
     let Ok(qualities) = after_apply::<Quality>(server, documents).await else { return Ok(()) };
     if qualities.is_empty() {
         return Ok(());
@@ -61,7 +61,8 @@ pub async fn show_meanings(server: &str, declared: &[Document]) {
 
 /// Returns the documents of a kind that the cluster will have, by name.
 async fn after_apply<K: Kind>(server: &str, documents: &[Document]) -> Result<BTreeMap<String, K>, CliError> {
-    let known = all(&mut resources(server).await?, K::NAME.to_owned(), false).await?;
+    let allow_stale = false;
+    let known = all(&mut resources(server).await?, K::NAME.to_owned(), allow_stale).await?;
     let known = known.iter().map(|resource| (resource.name.as_str(), resource.document.as_str()));
     let declared = documents.iter().filter(|document| document.key.kind.as_str() == K::NAME);
     let declared = declared.map(|document| (document.key.name.as_str(), &*document.text));

@@ -77,7 +77,7 @@ impl Limit {
     }
 }
 
-/// Chooses the outputs to measure. `score` is the value of `--score`, which then decides alone.
+/// Chooses the outputs to measure. If `score` (the value of `--score`) is given, only that output is measured.
 pub(super) fn measured_outputs(
     outputs: &[TensorSpec],
     classes: &[OutputClasses],

@@ -70,7 +70,8 @@ pub async fn run(server: &str, args: DescribeArgs) -> Result<(), CliError> {
         }
         Listing::Resources(kind) => {
             let output = output.unwrap_or(OutputFormat::Yaml);
-            resource::list(server, kind, Some(name), output, false).await
+            let allow_stale = false;
+            resource::list(server, kind, Some(name), output, allow_stale).await
         }
     }
 }

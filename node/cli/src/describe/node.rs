@@ -22,7 +22,8 @@ pub async fn describe(server: &str, id: &str) -> Result<(), CliError> {
     let series = plots::fetch(server, About::NodeId(id)).await;
     let mut lines = lines(&node, &versions);
     lines.extend(section("now", signals::lines(&mut client, "node", &id.to_string()).await.into_iter()));
-    lines.extend(plots::section(&series, ""));
+    let all_versions = "";
+    lines.extend(plots::section(&series, all_versions));
     output::print_line(&lines.join("\n"))
 }
 

@@ -1,5 +1,6 @@
-//! Makes the condition that chooses rows for a replay read a field under all its spellings and in all its number types,
-//! as the replay itself does. In plain SQL, `inputs.age` is only the first of them. Pure.
+//! Rewrites the SQL condition that chooses the rows of a replay. The inference log may store one input in several
+//! fields, one for each spelling and type. In plain SQL, `inputs.age` reads only the first of these fields. After the
+//! rewrite it reads all of them, as the replay itself does.
 
 use std::ops::ControlFlow;
 
@@ -39,7 +40,8 @@ pub(super) fn over_all_fields(condition: &str, table: &Schema) -> String {
     parsed.to_string()
 }
 
-/// The first value among the fields of a name. If they are not all of one kind, also that value as a number.
+/// Builds an expression for the first non-null value among the fields that store a path such as `inputs.age`. If the
+/// fields mix kinds, such as strings and numbers, it yields a string, and a second expression yields a number.
 fn merged(parts: &[Ident], table: &Schema) -> Option<(Expr, Option<Expr>)> {
     let [.., column, name] = parts else { return None };
     let ValueColumns { own, respelled } = value_columns(fields_of(table, &column.value), &name.value);
@@ -49,7 +51,7 @@ fn merged(parts: &[Ident], table: &Schema) -> Option<(Expr, Option<Expr>)> {
         fields.retain(is_plain);
     }
     let first = fields.first()?.data_type();
-    let are = |test: &dyn Fn(&DataType) -> bool| fields.iter().all(|field| test(field.data_type()));
+    let all_are = |test: &dyn Fn(&DataType) -> bool| fields.iter().all(|field| test(field.data_type()));
     let first_value = |cast: Option<&str>| {
         let values = Vec::from_iter(fields.iter().map(|field| {
             let path = format!("{column}.{}", Ident::with_quote('"', field.name()));
@@ -61,10 +63,10 @@ fn merged(parts: &[Ident], table: &Schema) -> Option<(Expr, Option<Expr>)> {
             format!("coalesce({})", values.join(", "))
         })
     };
-    if are(&|other| other == first) || are(&DataType::is_integer) || are(&DataType::is_nested) {
+    if all_are(&|other| other == first) || all_are(&DataType::is_integer) || all_are(&DataType::is_nested) {
         return Some((first_value(None)?, None));
     }
-    if are(&DataType::is_numeric) {
+    if all_are(&DataType::is_numeric) {
         return Some((first_value(Some("DOUBLE"))?, None));
     }
     Some((first_value(Some("VARCHAR"))?, first_value(Some("DECIMAL(38, 15)"))))

@@ -50,7 +50,7 @@ impl KeyField {
         })
     }
 
-    /// The values are hashed on the first call.
+    /// Maps the fingerprint of each label key's hash to the fingerprint of the key itself. Built on the first call.
     fn by_hash(&self, hash: &HashFunction) -> &FastMap<u64, u64> {
         self.by_hash.get_or_init(|| {
             let mut by_hash = FastMap::default();

@@ -11,7 +11,7 @@ use super::rewritten::RewritingReader;
 use crate::RowsError;
 
 const BLOCK_BYTES: usize = 1 << 20;
-/// Smallest last block. The last row of a table can be identified only together with the notes below it.
+/// Minimum size of the last block. To be recognized, a table's last row must share a block with the footnotes below it.
 const END_BYTES: usize = 64 << 10;
 /// Largest size of a row. Without a limit, a quote that is never closed would load the rest of the file into
 /// memory.
@@ -82,15 +82,14 @@ impl CsvBlocks {
         while end > 0 {
             let End { open_quote, line } = self.follow(&text[..end])?;
             let Some(begin) = open_quote else { return Ok(Some(end)) };
-            // The line end is part of a value. The line in which that begins is the last that may begin a
-            // record.
+            // This line break is inside a quoted value. Try again at the start of the line that opens the quote.
             let lines = (line - begin) as usize;
             end = memrchr_iter(b'\n', &text[..end]).nth(lines).map_or(0, |offset| offset + 1);
         }
         Ok(None)
     }
 
-    /// Fails at quotes that enclose parts of several values.
+    /// Tracks the quotes to find out whether `text` ends inside one. Fails if a stray quote swallows several values.
     fn follow(&self, text: &[u8]) -> Result<End, RowsError> {
         if !self.has_quotes {
             return Ok(End { open_quote: None, line: self.line });

@@ -17,7 +17,7 @@ pub(super) struct MarkEvidence {
     /// The numbers of values that fit only a decimal point, and only a decimal comma.
     points: usize,
     commas: usize,
-    /// The first value that fits both marks, with another result.
+    /// The first value that is valid with either mark, but means a different number with each.
     pub ambiguous: Option<String>,
     /// Some numbers have neither a point nor a comma. Next to `12.500`, that suggests a thousands separator.
     has_bare_numbers: bool,

@@ -1,4 +1,4 @@
-//! Follows the quotes of a CSV text, and detects those that do not enclose a text. A review that begins with a
+//! Follows the quotes of a CSV text, and detects those that do not enclose a text. A value that begins with a
 //! quote and never closes it would swallow all values up to the next quote, so reading stops with an error
 //! that names the line.
 

@@ -56,6 +56,8 @@ fn are_sentences(lines: &str) -> bool {
             || commas(line) > line.matches(", ").count()
             || line.split(',').any(|cell| cell.trim().parse::<f64>().is_ok())
     };
-    let are_even = commas(first) > 0 && lines.iter().all(|line| commas(line) == commas(first));
-    first.contains(' ') && !are_even && lines.iter().filter(|line| is_row(line)).count() * 2 < lines.len()
+    let have_same_comma_count = commas(first) > 0 && lines.iter().all(|line| commas(line) == commas(first));
+    first.contains(' ')
+        && !have_same_comma_count
+        && lines.iter().filter(|line| is_row(line)).count() * 2 < lines.len()
 }

@@ -39,7 +39,7 @@ pub(in crate::source) fn as_parquet(source: ByteSource, to: &Path) -> Result<(),
     arrow_file::write(rows, to)
 }
 
-/// `None` if the file has no UUIDs, as is usual. Its own schema is read faster.
+/// `None` if the file has no UUIDs, as is usual. It is then decoded with its own schema, which is faster.
 fn schema_without_uuids(header: &HeaderInfo) -> Option<AvroSchema> {
     let own = header.writer_schema().ok()?;
     let own: Value = serde_json::from_str(&own.json_string).ok()?;

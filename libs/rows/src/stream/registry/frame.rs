@@ -55,8 +55,8 @@ pub(super) fn header(id: u32) -> Vec<u8> {
 /// path is an index among the types of the file, followed by one for each nested type.
 pub(super) fn split_type(mut bytes: &[u8]) -> Option<(Vec<usize>, &[u8])> {
     let count = decode_varint(&mut bytes).ok()?;
-    // Numbers are doubled, because they are zigzag-encoded. Old clients in Python write them plainly, which
-    // shows in the usual count of 1.
+    // Zigzag encoding doubles these numbers. Old Python clients do not use it, and are recognized by an odd count:
+    // a path usually has one index.
     let unit = if count % 2 == 0 { 2 } else { 1 };
     if count / unit > DEPTH_MAX {
         return None;

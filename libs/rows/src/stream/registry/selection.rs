@@ -37,8 +37,8 @@ impl FieldSelection {
         self.inputs.contains(&normalized(field))
     }
 
-    /// If the row does not have an input, returns its other fields as JSON members that are null, so that the
-    /// error can list their names. Otherwise returns nothing.
+    /// If the row lacks one of the model's inputs, returns its non-input fields in the form `"a":null,"b":null`, so
+    /// that the error about the missing input can list their names. Otherwise returns nothing.
     pub(super) fn placeholders(&self, fields: &[&str]) -> Vec<u8> {
         let present: HashSet<String> = fields.iter().map(|field| normalized(field)).collect();
         if self.inputs.is_subset(&present) {

@@ -109,10 +109,12 @@ impl KernelMachine {
                 weights.iter().zip(&values[vectors]).fold(sum, |sum, (weight, value)| sum + weight * value)
             };
             if self.classes.len() == 1 {
+                // A model without classes has one group of support vectors and one row of coefficients.
                 return scores.push(add(0.0, 0, 0) + self.intercepts[0]);
             }
             for ((first, second), intercept) in pairs(self.classes.len()).zip(&self.intercepts) {
-                scores.push(add(add(0.0, first, second - 1), second, first) + intercept);
+                let first_class_sum = add(0.0, first, second - 1);
+                scores.push(add(first_class_sum, second, first) + intercept);
             }
         })
     }

@@ -62,6 +62,7 @@ fn for_each_run(classes: &mut Vec<u8>, shortest: usize, mut take: impl FnMut(Ran
     let mut open_run = None;
     for (number, chunk) in classes.as_chunks().0.iter().enumerate() {
         let bits = lowest_bits(chunk);
+        // A bit is set wherever a run of word characters begins or ends.
         let mut edges = bits ^ (bits << 1 | u64::from(open_run.is_some()));
         while edges != 0 {
             let edge = number * 64 + edges.trailing_zeros() as usize;
