@@ -27,7 +27,7 @@ const PROTO_FILES: &[&str] = &[
     "starling/peer/v1/admin.proto",
 ];
 
-/// Enumerations that JSON and YAML show as words: where they stand, and what writes them.
+/// Enum fields that JSON and YAML show as words, each with the function in `enum_words` that serializes it.
 const WORDS: &[(&str, &str)] = &[
     ("VersionSettings.mode", "instance_mode"),
     ("VersionSettings.device", "device_kind"),
@@ -44,8 +44,8 @@ const WORDS: &[(&str, &str)] = &[
     ("RolloutHappening.ending", "rollout_ending"),
 ];
 
-/// Alternatives, whose names JSON and YAML show in lower case like those of fields.
-const ALTERNATIVES: &[&str] = &[
+/// `oneof` fields, whose variant names JSON and YAML show in lower case like those of fields.
+const ONEOFS: &[&str] = &[
     "RolloutSpec.strategy",
     "RequestCondition.attribute",
     "RequestCondition.test",
@@ -63,7 +63,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut build = tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".starling")
-        // Most requests have none of these, and every one would hold space for them.
+        // These fields are rarely set. Unboxed, they would enlarge every message.
         .boxed(".starling.peer.v1.RunFacts.body")
         .boxed(".starling.peer.v1.ForwardResponse.reply")
         .boxed(".starling.peer.v1.ForwardResponse.refusal")
@@ -83,7 +83,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     for field in ["Origin.fingerprint", "Finding.is_pending", "Finding.reason", "EventRecord.is_internal"] {
         build = build.field_attribute(format!(".starling.admin.v1.{field}"), "#[serde(skip)]");
     }
-    for field in ALTERNATIVES {
+    for field in ONEOFS {
         let lower_case = r#"#[serde(rename_all = "snake_case")]"#;
         build = build.type_attribute(format!(".starling.admin.v1.{field}"), lower_case);
     }

@@ -27,7 +27,7 @@ impl InferParameter {
         if let Some(StringParam(text)) = &self.parameter_choice { Some(text) } else { None }
     }
 
-    /// Clients send whole numbers in either type. `None` for a negative number, and for other values.
+    /// Clients send whole numbers as either `int64` or `uint64`. `None` for a negative number, and for other values.
     pub fn as_unsigned(&self) -> Option<u64> {
         match self.parameter_choice {
             Some(Int64Param(number)) => number.try_into().ok(),

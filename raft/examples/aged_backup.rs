@@ -47,6 +47,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             principal: Principal::local(),
             request_id: RequestId::new(Uuid::from_u128(step.into())),
         };
+        // Varies between 40% and 60%. The prime factor scatters the values.
         let share = u32::try_from(400_000 + step * 7_919 % 200_000)?;
         let weights = [(1, share), (2, 1_000_000 - share)].into_iter().filter_map(|(ordinal, ppm)| {
             Some((VersionRef::Ordinal(Ordinal::new(ordinal)), PartsPerMillion::new(ppm).ok()?))

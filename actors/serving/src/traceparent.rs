@@ -32,7 +32,8 @@ impl Traceparent {
         let flags = number(2)?;
         let has_more = fields.next().is_some();
         let span_id = u64::try_from(span_id).ok()?;
-        let is_valid = version != INVALID_VERSION && trace_id != 0 && span_id != 0 && (version > 0 || !has_more);
+        let is_valid =
+            version != INVALID_VERSION && trace_id != 0 && span_id != 0 && (version > 0 || !has_more);
         is_valid.then_some(Self { trace_id, span_id, is_sampled: flags & SAMPLED == SAMPLED })
     }
 }

@@ -23,8 +23,10 @@ pub async fn run(paths: &TestPaths, seed: u64) -> Result<ChaosReport> {
     let mut cluster = TestCluster::empty(paths, ClusterConfig::patient())?;
     let ports = [cluster.free_ports(0)?, cluster.free_ports(1)?, cluster.free_ports(2)?];
     let peer_addresses: Vec<String> = ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer)).collect();
-    let args: Vec<String> =
-        ["--bootstrap-expect", "3", "--join", &peer_addresses.join(",")].iter().map(|arg| (*arg).to_owned()).collect();
+    let args: Vec<String> = ["--bootstrap-expect", "3", "--join", &peer_addresses.join(",")]
+        .iter()
+        .map(|arg| (*arg).to_owned())
+        .collect();
     for ports in ports {
         cluster.add_as(ports, &args).await?;
     }

@@ -80,7 +80,8 @@ async fn on_its_own_thread<T: Send + 'static>(
             }
             work()
         };
-        thread::scope(|scope| scope.spawn(work_at_priority).join()).unwrap_or_else(|panic| resume_unwind(panic))
+        thread::scope(|scope| scope.spawn(work_at_priority).join())
+            .unwrap_or_else(|panic| resume_unwind(panic))
     };
     tokio::task::spawn_blocking(on_its_own_thread).await
 }

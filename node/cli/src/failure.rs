@@ -96,7 +96,8 @@ impl From<tonic::Status> for CliError {
     }
 }
 
-/// Limits of the cluster have the same code as full queues, but their negative retry delay means "do not retry".
+/// Whether the node says "do not retry", by a negative retry delay in the `PUSHBACK` header. This distinguishes an
+/// exceeded limit of the cluster from a full queue, which has the same status code.
 fn is_final(status: &tonic::Status) -> bool {
     status.metadata().get(PUSHBACK).is_some_and(|pushback| pushback.as_bytes().starts_with(b"-"))
 }

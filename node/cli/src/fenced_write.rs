@@ -65,6 +65,7 @@ pub async fn with_progress<T>(
     }
 }
 
+/// Describes each thing that the route change still waits for.
 fn awaited(model: &Model) -> Vec<String> {
     let loading = model.versions.iter().filter(|version| version.awaited && version.loaded_on.is_empty());
     let fence = model.route.as_ref().and_then(|route| route.fence.as_ref());
@@ -79,7 +80,7 @@ async fn fence(client: &AdminClient<Channel>, model: &str) -> Option<RouteFence>
 }
 
 /// Returns the model as the connected node knows it. Any node will do, because all of them wait for the same
-/// entries.
+/// entries of the Raft log.
 async fn stale_model(client: &AdminClient<Channel>, model: &str) -> Option<Model> {
     let request = ListRequest { model: model.to_owned(), stale: true };
     let models = client.clone().list_models(request).await.ok()?.into_inner().models;

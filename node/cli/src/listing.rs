@@ -29,11 +29,11 @@ const LISTING_NAMES: &[(&str, &str, Listing)] = &[
     ("decisions", "decision", Listing::Decisions),
 ];
 
-/// Aliases of the kind `Factors`, after the field of a model's manifest that declares it.
+/// Plural and singular alias of the resource kind `Factors`. They are named after the manifest field that declares it.
 const EXPLANATIONS: [&str; 2] = ["explanations", "explanation"];
 
 /// Commands that take a kind and a name.
-const TAKE_A_KIND: [&str; 3] = ["get", "describe", "delete"];
+const COMMANDS_WITH_KIND: [&str; 3] = ["get", "describe", "delete"];
 
 /// Accepts each word in the plural or the singular.
 pub fn any() -> impl TypedValueParser<Value = Listing> {
@@ -47,7 +47,7 @@ pub fn deletable() -> impl TypedValueParser<Value = Listing> {
 
 fn resources_and(words: &[(&'static str, &'static str, Listing)]) -> impl TypedValueParser<Value = Listing> {
     let words = words.iter().map(|(plural, singular, _)| PossibleValue::new(*plural).alias(*singular));
-    PossibleValuesParser::new(words.chain(KINDS.iter().map(possible)).collect::<Vec<_>>())
+    PossibleValuesParser::new(words.chain(KINDS.iter().map(possible_value)).collect::<Vec<_>>())
         .try_map(|word| listing_by_name(&word).ok_or("it is not a known kind"))
 }
 
@@ -65,7 +65,7 @@ pub fn split_kind_and_name(mut words: Vec<OsString>) -> Vec<OsString> {
     };
     let operands: Vec<usize> = (1..words.len()).filter(is_operand).take(2).collect();
     if let [command, index] = operands[..]
-        && TAKE_A_KIND.iter().any(|name| words[command] == *name)
+        && COMMANDS_WITH_KIND.iter().any(|name| words[command] == *name)
         && let Some((kind, name)) = words[index].to_str().and_then(|word| word.split_once('/'))
         && !name.is_empty()
         && !name.starts_with('-')
@@ -78,7 +78,7 @@ pub fn split_kind_and_name(mut words: Vec<OsString>) -> Vec<OsString> {
     words
 }
 
-fn possible(kind: &'static KindInfo) -> PossibleValue {
+fn possible_value(kind: &'static KindInfo) -> PossibleValue {
     if kind.name == Factors::NAME {
         return PossibleValue::new(EXPLANATIONS[0]).alias(EXPLANATIONS[1]).alias(kind.plural);
     }

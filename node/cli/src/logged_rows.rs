@@ -63,10 +63,10 @@ impl LoggedRows {
         receiver: &mut impl RowReceiver,
     ) -> Result<SkippedRows, CliError> {
         let replayed = self.log.replay(&ReplayedModel { model, ..self.versions.clone() }, receiver).await;
-        replayed.map_err(about_versions)
+        replayed.map_err(replay_error)
     }
 
-    /// Returns the inputs of the first rows, as a request each.
+    /// Returns one request's input tensors for each of the first `rows_max` rows.
     pub(super) async fn each_alone(
         &self,
         model: Arc<dyn RowModel>,
@@ -75,11 +75,11 @@ impl LoggedRows {
         self.log
             .each_alone(&ReplayedModel { model, ..self.versions.clone() }, rows_max)
             .await
-            .map_err(about_versions)
+            .map_err(replay_error)
     }
 }
 
-fn about_versions(error: RowsError) -> CliError {
+fn replay_error(error: RowsError) -> CliError {
     match error {
         RowsError::Refused(reason) => {
             RowsError::Refused(format!("a version cannot be replayed: {reason}")).into()

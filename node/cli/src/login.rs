@@ -41,7 +41,7 @@ pub async fn run(args: LoginArgs) -> Result<(), CliError> {
     let server = server.trim_end_matches('/').to_owned();
     let secrets = secrets()?;
     let token = match token()? {
-        None if secrets.is_none() => kept_token(&server),
+        None if secrets.is_none() => stored_token(&server),
         token => token,
     };
     let mut login = Login { server: server.clone(), ..Login::default() };
@@ -75,14 +75,14 @@ pub async fn run(args: LoginArgs) -> Result<(), CliError> {
 }
 
 /// Returns the token of an earlier login at this server, or at another node of its cluster.
-fn kept_token(server: &str) -> Option<String> {
+fn stored_token(server: &str) -> Option<String> {
     let known = Login::read().ok().flatten()?;
     let has_token = known.applies_to_server(server) && known.secret_file.is_none();
     Some(known.token).filter(|token| has_token && !token.is_empty())
 }
 
-/// Reads the token from the environment, or from a file or pipe on standard input. A typed token would be
-/// visible on the terminal.
+/// Reads the token from the environment, or from a file or pipe on standard input. It never prompts,
+/// because a typed token would be visible on the terminal.
 fn token() -> Result<Option<String>, CliError> {
     let given = token_from_environment();
     if given.is_some() || std::io::stdin().is_terminal() {

@@ -23,12 +23,13 @@ pub async fn check(server: &str, model: &str, table: Option<&str>) -> Result<(),
     if exists(server, Capture::NAME, model).await? {
         return Ok(());
     }
-    match add_capture(server, model, true).await {
+    let dry_run = true;
+    match add_capture(server, model, dry_run).await {
         Err(CliError::Refused(status)) if status.code() == Code::PermissionDenied => {
             let advice = "ask an admin to give the model `capture`, after which a deployer can use --monitor";
             Err(Status::permission_denied(format!("{}; {advice}", status.message())).into())
         }
-        // The model may not exist yet.
+        // Other errors are ignored, because the model may not exist yet.
         _ => Ok(()),
     }
 }
@@ -38,7 +39,8 @@ pub async fn begin(server: &str, model: &str, label: &str, table: Option<&str>) 
     let Some(table) = table else { return Ok(()) };
     Box::pin(set_reference(server, model, label, table)).await?;
     if !exists(server, Capture::NAME, model).await? {
-        add_capture(server, model, false).await?;
+        let dry_run = false;
+        add_capture(server, model, dry_run).await?;
         output::note(&format!(
             "note: the requests of {model} are now stored in the inference log, until you delete them; the model's setting `capture.retention` limits that"
         ));
@@ -46,7 +48,8 @@ pub async fn begin(server: &str, model: &str, label: &str, table: Option<&str>) 
     Ok(())
 }
 
-/// A reference is never inherited, because it describes the old training data.
+/// Warns if the `live` version has a drift reference and the `new` one has none. A version never inherits a
+/// reference, because it describes the old training data.
 pub async fn warn_of_lost_reference(
     server: &str,
     model: &str,

@@ -7,10 +7,11 @@ use starling_engine::bundle::{NestedFile, nested_files};
 
 use super::CliError;
 
-/// Maximum number of files that a refusal lists.
+/// Maximum number of files that the error message lists.
 const LISTED_MAX: usize = 12;
 
-/// The name of the file in the folder. `None` if `path` is a model by itself, or has none anywhere. Blocking.
+/// Returns the model file's name relative to the folder `path`, or `None` if `path` is itself a model or contains no
+/// model. Blocks on file I/O.
 pub(super) fn find(path: &Path) -> Result<Option<String>, CliError> {
     let candidates =
         nested_files(path).map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;

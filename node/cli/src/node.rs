@@ -76,22 +76,23 @@ async fn remove(
 ) -> Result<Response<WriteResponse>, CliError> {
     let node_id = args.node.node_id;
     let may_prompt = !args.if_safe && !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal();
-    // An older node would ignore the flag.
-    let can_check = (args.if_safe || may_prompt)
+    // An older node would ignore `if_safe` in the request, so the cluster's feature level must support it.
+    let checks_data_loss = (args.if_safe || may_prompt)
         && client.cluster_status(ClusterStatusRequest::default()).await?.into_inner().feature_level
             >= HANDOVER_SINCE.get();
-    if args.if_safe && !can_check {
+    if args.if_safe && !checks_data_loss {
         return Err(CliError::Local(format!(
             "--if-safe requires feature level {HANDOVER_SINCE}; upgrade all nodes first, or remove the node without it"
         )));
     }
-    match request_removal(client, node_id, can_check).await {
+    match request_removal(client, node_id, checks_data_loss).await {
         Err(refusal) if may_prompt && is_removal(&refusal, REMOVAL_LOSES_DATA) => {
             output::note(&format!("{}.", refusal.message().trim_end_matches(REMOVAL_WITHOUT_FLAG)));
             if !confirms(&format!("Remove node {node_id} anyway?")) {
                 return Err(CliError::No(format!("node {node_id} was not removed")));
             }
-            Ok(request_removal(client, node_id, false).await?)
+            let if_safe = false;
+            Ok(request_removal(client, node_id, if_safe).await?)
         }
         answer => Ok(answer?),
     }

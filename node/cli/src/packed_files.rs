@@ -27,7 +27,7 @@ const CREDENTIALS: [&str; 8] = [
 ];
 const CREDENTIAL_FOLDERS: [&str; 5] = [".ssh", ".aws", ".azure", ".kube", ".docker"];
 
-/// Returns the lines to print. `files` are by their names in the bundle. Blocking.
+/// Returns the lines to print. `files` maps each name in the bundle to a path on disk. Blocks on file I/O.
 pub(super) fn notes(
     files: &BTreeMap<String, PathBuf>,
     left_out: &BTreeMap<String, ExcludedFolder>,
@@ -79,7 +79,7 @@ impl std::fmt::Display for Amount {
     }
 }
 
-/// The total, and if there are folders, a line for each at the top. The largest comes first.
+/// Returns a line with the total size, followed by a line for each top-level folder, largest first.
 fn packed(files: &BTreeMap<String, PathBuf>) -> Vec<String> {
     let mut by_folder: BTreeMap<&str, Amount> = BTreeMap::new();
     for (name, file) in files {

@@ -41,19 +41,19 @@ pub async fn run(server: &str, args: PullArgs) -> Result<(), CliError> {
 async fn pull(server: &str, args: PullArgs) -> Result<(), CliError> {
     args.to.as_deref().map_or(Ok(()), output::require_replaceable)?;
     let folder = args.to.as_deref().and_then(Path::parent).filter(|folder| !folder.as_os_str().is_empty());
-    let invalid = |error: std::io::Error| CliError::Local(error.to_string());
+    let local_error = |error: std::io::Error| CliError::Local(error.to_string());
     // The file is written next to its target and then renamed, so that the target is complete or untouched.
     let mut file = tempfile::Builder::new()
         .permissions(Permissions::from_mode(0o666))
         .tempfile_in(folder.unwrap_or_else(|| Path::new(".")))
-        .map_err(invalid)?;
+        .map_err(local_error)?;
     let header = download(server, &args.model, &args.version, file.as_file_mut()).await?;
     let path = args.to.unwrap_or_else(|| PathBuf::from(format!("{}-{}.onnx", args.model, header.label)));
-    file.persist(&path).map_err(|error| invalid(error.error))?;
+    file.persist(&path).map_err(|error| local_error(error.error))?;
     output::print_done(&format!("{} {} is in {}", args.model, header.label, path.display()))
 }
 
-/// The digest has been checked once this returns.
+/// Writes the version's file to `out`, and then checks its digest.
 pub async fn download(
     server: &str,
     model: &str,

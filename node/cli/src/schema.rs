@@ -40,7 +40,8 @@ fn schema(only: Option<&str>) -> Result<Value, CliError> {
             known.join(", ")
         )));
     }
-    let mut definitions = generator.take_definitions(true);
+    let apply_transforms = true;
+    let mut definitions = generator.take_definitions(apply_transforms);
     definitions.extend(schemas.into_iter().map(|(kind, schema)| (format!("{kind}Manifest"), schema)));
     let alternatives: Vec<Value> =
         wanted.iter().map(|kind| json!({ "$ref": format!("#/$defs/{kind}Manifest") })).collect();

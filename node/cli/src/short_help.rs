@@ -25,6 +25,7 @@ pub fn with_short_help(starling: Command) -> Command {
         .mut_subcommands(|command| shorten(command, ""))
 }
 
+/// `parents` is the prefix of the command's path, such as `"model "` for `model push`. It is empty at the top level.
 fn shorten(mut command: Command, parents: &str) -> Command {
     let path = format!("{parents}{}", command.get_name());
     let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();

@@ -81,7 +81,7 @@ pub async fn run(server: &str, command: TokenCommand) -> Result<(), CliError> {
         json!({ "apiVersion": "starling/v1", "kind": "Token", "metadata": { "name": name }, "spec": spec });
     let request = PutResourceRequest {
         document: document.to_string(),
-        // Replacing a token of the same name would shut out its owner.
+        // Revision 0 requires that the name is unused. Replacing a token would shut out its owner.
         expected_revision: Some(0),
         dry_run: false,
         request_id: new_request_id(),

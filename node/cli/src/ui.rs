@@ -25,7 +25,7 @@ pub struct UiArgs {
 pub async fn run(server: &str, args: &UiArgs) -> Result<(), CliError> {
     let (server, channel) = connect_to_any(server).await?;
     let page = AdminClient::new(channel).open_page(OpenPageRequest {}).await?.into_inner();
-    let ui_address = pages_at(&server, &page.rest_address)
+    let ui_address = ui_host(&server, &page.rest_address)
         .ok_or_else(|| CliError::Local(format!("{server} does not report the address of its web UI")))?;
     if let Some(address) = direct_address(&server, &ui_address, &page) {
         show(&address, args)?;
@@ -43,7 +43,7 @@ pub async fn run(server: &str, args: &UiArgs) -> Result<(), CliError> {
 }
 
 /// HOST:PORT of the web UI: the host that the user reaches, and the port that the node names.
-fn pages_at(server: &str, rest_address: &str) -> Option<String> {
+fn ui_host(server: &str, rest_address: &str) -> Option<String> {
     let dialled = host_and_port(server.strip_prefix(HTTPS).unwrap_or(server), GRPC_PORT)?;
     let (host, _) = dialled.rsplit_once(':')?;
     let (_, port) = rest_address.rsplit_once(':')?;
@@ -93,9 +93,9 @@ mod tests {
             ("https://ml.example.com", "ml.example.com:9000"),
             ("https://[::1]:8001", "[::1]:9000"),
         ] {
-            assert_eq!(pages_at(server, "10.0.0.1:9000").as_deref(), Some(expected), "{server}");
+            assert_eq!(ui_host(server, "10.0.0.1:9000").as_deref(), Some(expected), "{server}");
         }
-        assert_eq!(pages_at("localhost", ""), None);
+        assert_eq!(ui_host("localhost", ""), None);
     }
 
     #[test]

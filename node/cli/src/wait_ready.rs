@@ -77,7 +77,7 @@ async fn poll(
     }
 }
 
-/// Returns `None` if every node that should have the version has it.
+/// Describes which nodes lack the version, and why. Returns `None` if every node that should have it has it.
 fn missing(version: &Version) -> Option<String> {
     let loaded = version.loaded_on.len();
     let missing = &version.missing_on;

@@ -21,6 +21,7 @@ pub struct AnyArgs {
     all: Vec<String>,
 }
 
+/// The error that tells the user which features this build lacks.
 pub fn left_out() -> CliError {
     CliError::Local(
         "this build lacks tables, batch inference and SQL; `make build install` gives you one that has them"

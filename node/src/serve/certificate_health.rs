@@ -10,7 +10,7 @@ use starling_proto::peer::node_report::Certificate;
 use starling_server::data_plane::validity::Validity;
 
 /// A certificate is reported this long before it expires, or in the last quarter of its lifetime if that is
-/// shorter. Certificates that live for a single day are renewed every few hours.
+/// shorter. Without the second rule, a certificate that is valid for a single day would always be reported.
 const SOON_SECONDS: u64 = 7 * 86_400;
 const HOUR_MILLIS: u64 = 3_600_000;
 const MINUTE_MILLIS: u64 = 60_000;

@@ -43,7 +43,7 @@ fn too_old(state: &State, own: NodeId) -> Option<String> {
 
 /// Whether the node should start again as a new member after this error. That is the case if it is non-voting
 /// and was removed while it was down or partitioned. After `starling node remove`, a connected node just
-/// ends.
+/// ends. In both cases, this function marks the data directory as that of a removed node.
 pub(super) fn rejoins_after(node: &Node, fatal: &Fatal) -> bool {
     let Ok(running) = node.running() else { return false };
     let own = running.consensus.node_id();

@@ -33,7 +33,7 @@ pub(super) fn load(settings: &Settings, host: IpAddr, gpus: u32) -> Result<Loade
     if devices.is_empty() {
         (devices, unusable_gpus) =
             usable(gpus, |gpu| onnx.try_device(gpu).map_err(|error| error.to_string()));
-        // The libraries of Python models need only the driver.
+        // Python models need only the GPU driver, so they may also use GPUs that ONNX Runtime cannot.
         python_devices = (0..gpus).map(Device::Cuda).chain([Device::Cpu]).collect();
     }
     let python = python.map(|python| PythonSettings { devices: python_devices, ..python });

@@ -14,7 +14,7 @@ use super::parts::command;
 use super::view::PageContext;
 use super::{layout, subject};
 
-/// Number of events on a page. The events of one log entry stay together.
+/// Number of events on a page. The events of one Raft log entry stay together.
 const EVENTS: usize = 50;
 /// Maximum number of characters of an event's JSON that are shown.
 const CHARACTERS_MAX: usize = 2_000;
@@ -94,7 +94,7 @@ fn show(events: &Events, view: &PageContext) -> Markup {
 fn row(record: &EventRecord, view: &PageContext) -> Markup {
     let EventRecord { log_index, wall_time_us, principal, kind, json, words, about, .. } = record;
     let at = Timestamp::from_microsecond(*wall_time_us as i64).unwrap_or_default();
-    let cut = json.char_indices().nth(CHARACTERS_MAX).map(|(end, _)| &json[..end]);
+    let truncated_json = json.char_indices().nth(CHARACTERS_MAX).map(|(end, _)| &json[..end]);
     html! {
         tr id=(format!("event-{log_index}-{kind}-{}", about.concat())) {
             th scope="row" { (view.exact_time(at)) }
@@ -108,8 +108,8 @@ fn row(record: &EventRecord, view: &PageContext) -> Markup {
                 details {
                     summary.small.soft { (kind) ", log index " (log_index) }
                     pre {
-                        (cut.unwrap_or(json))
-                        @if cut.is_some() { "… (“starling events -o json” shows all)" }
+                        (truncated_json.unwrap_or(json))
+                        @if truncated_json.is_some() { "… (“starling events -o json” shows all)" }
                     }
                 }
             }

@@ -67,7 +67,7 @@ fn for_row(row: &RowFactors, recorded: Option<&LoggedRow>) -> Markup {
     }
 }
 
-/// The value of an input, or of one of its elements, such as `x[3]`.
+/// The value of an input, or of one of its elements, such as `x[3]`. Elements are counted from 1.
 fn input_value(row: &LoggedRow, input: &str) -> Option<String> {
     let inputs = row.get("inputs")?;
     let element = || {

@@ -54,11 +54,12 @@ pub(crate) fn duration(time: SignedDuration) -> String {
     const MINUTE: i64 = 60;
     const HOUR: i64 = 60 * MINUTE;
     const DAY: i64 = 24 * HOUR;
+    const TWO_DAYS: i64 = 2 * DAY;
     match time.as_secs().max(0) {
         seconds @ ..MINUTE => format!("{seconds} s"),
         seconds @ ..HOUR => format!("{} min", seconds / MINUTE),
         seconds @ ..DAY => format!("{} h", seconds / HOUR),
-        seconds @ ..172_800 => format!("{} day", seconds / DAY),
+        seconds @ ..TWO_DAYS => format!("{} day", seconds / DAY),
         seconds => format!("{} days", seconds / DAY),
     }
 }

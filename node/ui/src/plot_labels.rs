@@ -1,4 +1,4 @@
-//! Places the labels of a plot so that none covers another. Pure.
+//! Places the labels of a plot so that none covers another. Does no I/O.
 //!
 //! The browser decides the width of a plot, so labels are placed for the narrowest one. In a wider plot they only
 //! move apart.

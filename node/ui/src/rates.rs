@@ -20,7 +20,7 @@ const CACHE_TTL: Duration = Duration::from_secs(30);
 /// Values by object, such as `model/eta`.
 type Rates = HashMap<String, Vec<f64>>;
 
-/// The lines of the last 100 pages, by the rows that they show.
+/// The rates for the last 100 pages, with the time of their fetch. The key is the names of the objects on the page.
 pub(super) type RateCache = BoundedCache<Vec<String>, (Instant, Arc<Rates>), 100>;
 
 /// Fetches the sparklines of the rows that the page shows, and puts each into its row. `kind` is the first

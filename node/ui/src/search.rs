@@ -62,7 +62,7 @@ fn find_destinations(mut destinations: Vec<Destination>, text: &str) -> Vec<Dest
         return vec![destination];
     }
     let text = text.to_lowercase();
-    // These are named after their model or alert, which is the better destination.
+    // A resource that is attached to a model or an alert has the same name. The model or alert is the better match.
     let is_attached = |section: &str| super::documents::is_part_of_model(section) || section == "silences";
     let is_exact_match =
         |(section, name): &&Destination| !is_attached(section) && name.to_lowercase() == text;
@@ -100,7 +100,8 @@ pub(super) async fn page(page_request: PageRequest) -> Response {
     if let [destination] = destinations.as_slice() {
         return Redirect::to(&address(destination, view)).into_response();
     }
-    layout::page(view, "Go to", false, &show(text, &destinations, view)).into_response()
+    let is_live = false;
+    layout::page(view, "Go to", is_live, &show(text, &destinations, view)).into_response()
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ pub(super) struct Preference {
     colours: Option<String>,
 }
 
-/// The form, unless the address has a code of `starling ui`.
+/// Signs the user in if the address has a valid one-time code from `starling ui`. Otherwise shows the sign-in form.
 pub(super) async fn page(
     State(node): State<Arc<Node>>,
     page_request: PageRequest,
@@ -52,7 +52,8 @@ pub(super) async fn page(
             None => "This link works only once and expires after a minute. Run `starling ui` again.",
         },
     };
-    layout::page(view, "Sign in", false, &show(back, refusal)).into_response()
+    let is_live = false;
+    layout::page(view, "Sign in", is_live, &show(back, refusal)).into_response()
 }
 
 /// Whether a page led here. Browsers send `none` for addresses that were typed or come from a program.
@@ -70,7 +71,8 @@ pub(super) async fn sign_in(
         Ok(sealed) => signed_in(&sealed, &peer, &back),
         Err(refusal) => {
             let content = show(&back, &refusal.to_string());
-            (StatusCode::UNAUTHORIZED, layout::page(&page_request.view, "Sign in", false, &content))
+            let is_live = false;
+            (StatusCode::UNAUTHORIZED, layout::page(&page_request.view, "Sign in", is_live, &content))
                 .into_response()
         }
     }

@@ -46,7 +46,7 @@ pub(super) fn versions(finding: &Finding, model: &str) -> BTreeSet<String> {
     subjects(finding).iter().filter_map(label).collect()
 }
 
-/// Warns of the findings about versions that a button would give traffic. `None` if there are none.
+/// Describes the findings about the `offered` versions, to which a button would send traffic. `None` if there are none.
 pub(super) fn warning(findings: &[Finding], model: &str, offered: &[&str]) -> Option<String> {
     let line = |finding: &Finding| {
         let label = versions(finding, model).into_iter().find(|label| offered.contains(&label.as_str()))?;

@@ -11,7 +11,7 @@ use starling_rows::inference_log::{FoundRequest, RowCondition, SearchResult, fin
 
 use super::inference_log::{read, table_of};
 
-/// The condition also finds values that were logged as hashes.
+/// Parses the filter's SQL condition. The result also matches values that were logged as hashes.
 pub(super) fn condition(which: RowFilter) -> Result<RowCondition, RowsError> {
     let hasher = Hasher::new(&which.hash_key);
     let hasher =
@@ -54,7 +54,7 @@ pub(super) async fn find(
 }
 
 /// Deletes matching entries from a file of the journal. Returns the number of their rows. An entry cannot be divided,
-/// so one with other rows has to reach its table first.
+/// so one that also has rows that do not match must be written to its table first, unless the file is quarantined.
 pub(super) async fn delete_entries(segment: &Path, name: &str, which: RowFilter) -> Result<u64, RowsError> {
     let unreadable = |error| RowsError::Storage { path: "the journal".to_owned(), reason: error };
     let matches = match read(segment)?.remove(name) {

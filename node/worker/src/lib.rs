@@ -99,7 +99,8 @@ fn log(line: &str) {
     let _ = writeln!(std::io::stderr(), "{}{line}", starling_control::worker_process::WARNING);
 }
 
-/// Returns a description that may be stored. Quoted data goes to the node's log.
+/// Describes an error without the user data that it quotes, so that the text may be stored. If it quotes any, the full
+/// text is written to the node's log.
 fn logged(reason: &Reason) -> String {
     if reason.has_quotation() {
         log(reason.with_quotation());

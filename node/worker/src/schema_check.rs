@@ -62,6 +62,7 @@ fn outputs(version: &CheckedVersion, stable: &CheckedVersion) -> Result<RowOutpu
         let mut tried = std::iter::once(own).chain(&stable.outputs);
         let tried = tried.find(|one| one.name == own.name && one.trial_shape.is_some());
         let row_axes = match tried.and_then(|tried| tried.trial_shape.as_deref()) {
+            // A leading axis of length 1 is the batch axis, and is dropped.
             Some([1, row_axes @ ..] | row_axes) => row_axes,
             None => spec.row_axes(),
         };

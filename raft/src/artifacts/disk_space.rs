@@ -1,4 +1,4 @@
-//! Keeps part of the disk free for the log, the history and snapshots, without which a node could not start.
+//! Keeps part of the disk free for the Raft log, the event history and snapshots, which a node needs to start.
 
 use std::fs::File;
 use std::io;

@@ -1,6 +1,6 @@
 //! Remembers which artifacts have had a version since they were last pushed. Once no version refers to such
-//! an artifact, it can be deleted at once. The versions of other artifacts may still be on their way into the
-//! log.
+//! an artifact, it can be deleted at once. Any other artifact must be kept for now, because the Raft log entry that
+//! registers its version may still be on its way.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 

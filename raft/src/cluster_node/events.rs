@@ -97,7 +97,8 @@ impl EventReader {
         self.history.lock().watch_gaps()
     }
 
-    /// Segments from other nodes may hold events that are not applied here yet.
+    /// The index after the last applied entry. Reads stop there, because history files that were copied from other
+    /// nodes may hold later events.
     fn applied_end(&self) -> LogIndex {
         LogIndex::new(self.consensus.applied().index.get() + 1)
     }

@@ -1,4 +1,4 @@
-//! Frees space on a full disk, on which a node could not open its log. Deletes artifacts to which no version
+//! Frees space on a full disk, on which a node could not open its Raft log. Deletes artifacts to which no version
 //! refers, according to the newest snapshot and the events after it.
 
 use std::io;
@@ -33,7 +33,7 @@ pub(super) fn free_space_for_log(dir: &Path, artifacts: &ArtifactStore, snapshot
     }
 }
 
-/// Informs the store which versions were added and removed. Entries that are only in the log are not known
+/// Informs the store which versions were added and removed. Entries that are only in the Raft log are not known
 /// here, so an artifact that never had a version may be about to get one.
 fn follow_history(dir: &Path, artifacts: &ArtifactStore, snapshots: &SnapshotDir) -> io::Result<()> {
     let (mut state, mut next) = match snapshots.load_newest()? {

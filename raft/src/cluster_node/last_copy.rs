@@ -67,6 +67,7 @@ impl LastCopies {
         }
     }
 
+    /// Finds the events that only `member` may have.
     /// If no other node responds, none can take a copy, and the result is empty.
     async fn only_on(&self, member: NodeId) -> LastCopy {
         let mut staying = reachable_peers(&self.consensus);
@@ -80,7 +81,7 @@ impl LastCopies {
         let mut answers = FuturesUnordered::from_iter(staying.into_iter().map(|node| self.query_gaps(node)));
         // The events that all responding nodes are missing; `None` before the first response.
         let mut missing: Option<Gaps> = None;
-        // Usually the first answer has no gap, and a node that hangs is not waited for.
+        // Stops as soon as nothing is missing, usually after the first answer, so that a hanging node causes no delay.
         while !missing.as_ref().is_some_and(Gaps::is_empty)
             && let Some(answer) = answers.next().await
         {

@@ -1,6 +1,6 @@
 //! Dispatches the connections to the peer port by their ALPN protocol, or without TLS by their first byte. HTTP/2 goes
-//! to the server of the peer services, and connections of forwarded predictions go to the data plane. Both use one port,
-//! so that a broken link between two nodes cuts both.
+//! to the server of the peer services, and connections of forwarded predictions go to the data plane. Both use one
+//! port, so that a broken link between two nodes cuts both.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use starling_domain::LogTime;
 
-/// Continues the log time of the last applied entry by the monotonic clock.
+/// Takes the log time of the last applied entry, and adds the time that has passed on this node since then.
 #[derive(Debug)]
 pub(crate) struct LogClock {
     started: Instant,

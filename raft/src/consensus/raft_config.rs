@@ -13,7 +13,7 @@ const ENTRIES_PER_LOG_WRITE_MAX: u64 = 4_096;
 const ENTRIES_PER_PURGE_MIN: u64 = 64;
 /// The leader waits at most this long for the response to a heartbeat, unless heartbeats are even rarer.
 const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_secs(1);
-/// openraft only passes this on. `network.rs` limits the time without progress instead.
+/// openraft only passes this to `network.rs`, which instead limits the time that a transfer makes no progress.
 const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Raft's times, and the number of entries that it keeps.

@@ -61,7 +61,7 @@ pub(super) fn incarnation(id: &ChitchatId, state: &NodeState) -> Option<Incarnat
     })
 }
 
-/// For each node the newest incarnation counts, and for this node always this process.
+/// Chooses the newest incarnation of each other node, and always `own` for this node. Also reports conflicting ids.
 pub(super) fn settle(own: &Incarnation, others: impl IntoIterator<Item = Incarnation>) -> LiveSet {
     let mut newest = BTreeMap::from([(own.node_id, own.clone())]);
     let mut disputed = Vec::new();

@@ -71,10 +71,10 @@ fn choose(
     resolved: &[SocketAddr],
     is_here: impl Fn(IpAddr) -> bool,
 ) -> Option<SocketAddr> {
-    let here = |address: &SocketAddr| is_here(address.ip());
+    let is_local_address = |address: &SocketAddr| is_here(address.ip());
     current
-        .filter(here)
-        .or_else(|| resolved.iter().copied().find(here))
+        .filter(is_local_address)
+        .or_else(|| resolved.iter().copied().find(is_local_address))
         .or_else(|| current.filter(|current| resolved.contains(current)))
         .or_else(|| resolved.first().copied())
         .or(current)

@@ -1,5 +1,5 @@
 //! The one definition of a healthy node: the leader replicates to it, it can connect to the leader, it keeps
-//! up with the log, and its disk syncs in time.
+//! up with the Raft log, and its disk syncs in time.
 //!
 //! ```text
 //! every node: disk, links ──report──▶ leader: observations ─▶ judge (pure) ──verdict──▶ every node

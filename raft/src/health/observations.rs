@@ -95,7 +95,7 @@ impl Observations {
         observed
     }
 
-    /// Records the commit index, and returns the one of `tolerance` ago.
+    /// Records the commit index, and returns what it was `tolerance` ago. A member below that index is behind.
     fn due_index(&mut self, now: Instant, committed: u64) -> u64 {
         if self.commits.back().is_none_or(|(_, last)| *last != committed) {
             self.commits.push_back((now, committed));

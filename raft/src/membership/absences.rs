@@ -1,5 +1,5 @@
 //! Counts for how long each member has been unresponsive, as seen from this node. The counts are kept on
-//! disk, because no node leads or runs for days on end. Time in which this node could not reach the members
+//! disk, because an absence may last for days, across restarts of this node. Time in which this node had no quorum
 //! does not count.
 
 use std::collections::{BTreeMap, BTreeSet};

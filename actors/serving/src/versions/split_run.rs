@@ -85,7 +85,8 @@ impl ServedVersion {
         answers: Vec<TimedResponse>,
         part_rows: &[usize],
     ) -> Result<TimedResponse, InferError> {
-        let no_parts_error = || InferError::Internal(format!("the request to model '{}' had no parts", self.model()));
+        let no_parts_error =
+            || InferError::Internal(format!("the request to model '{}' had no parts", self.model()));
         let sum = |phase: fn(&TimedResponse) -> Duration| answers.iter().map(phase).sum::<Duration>();
         let compute_input = sum(|part| part.compute_input);
         let compute_infer = sum(|part| part.compute_infer);

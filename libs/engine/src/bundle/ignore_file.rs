@@ -46,7 +46,13 @@ impl IgnoreRules {
             let file_name_start = bytes.iter().rposition(|byte| *byte == b'/').map(|slash| slash + 1);
             let mode = wildmatch::Mode::NO_MATCH_SLASH_LITERAL;
             let applies = |rule: &&Pattern| {
-                rule.matches_repo_relative_path(bytes.into(), file_name_start, is_folder, Case::Sensitive, mode)
+                rule.matches_repo_relative_path(
+                    bytes.into(),
+                    file_name_start,
+                    is_folder,
+                    Case::Sensitive,
+                    mode,
+                )
             };
             self.0.iter().rev().find(applies).is_some_and(|rule| !rule.is_negative())
         })

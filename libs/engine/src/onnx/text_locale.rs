@@ -36,7 +36,11 @@ pub fn ensure(folder: &Path) -> io::Result<()> {
     }
     // SAFETY: No other thread runs yet that could read the environment at the same time.
     unsafe { env::set_var(SEARCH_PATH, path) };
-    if is_locale_available() { Ok(()) } else { Err(io::Error::other(format!("{fallback} cannot replace it"))) }
+    if is_locale_available() {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("{fallback} cannot replace it")))
+    }
 }
 
 /// Asks for all categories of the locale, as the runtime does.

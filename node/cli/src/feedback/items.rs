@@ -30,7 +30,7 @@ pub(super) enum Items {
 }
 
 impl Items {
-    /// `map` has the columns that hold a field under another name, each with that field.
+    /// Each pair in `map` names a column of the table, and the feedback field that this column holds.
     pub(super) async fn open(
         file: &str,
         map: &[(String, String)],
@@ -51,7 +51,7 @@ impl Items {
         let is_json = is_json(&head, path);
         let source: Box<dyn Read> = Box::new(Cursor::new(head).chain(source));
         if !is_json {
-            // A pipe cannot be opened a second time.
+            // A pipe cannot be opened a second time, so its open reader is passed on.
             return Self::table(file, (file == "-" || !path.is_file()).then_some(source), map, defaults)
                 .await;
         }

@@ -14,7 +14,7 @@ pub(super) struct JsonItems {
     file: String,
     defaults: ItemDefaults,
     form: Form,
-    /// Number of the last line, or of the last element of a list.
+    /// Number of the line or list element that was read most recently, counted from 1.
     number: u64,
 }
 

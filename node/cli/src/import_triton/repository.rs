@@ -57,9 +57,9 @@ pub fn read(folder: &Path) -> Result<Vec<Candidate>, CliError> {
     Ok(folders.iter().map(candidate).collect())
 }
 
-fn is_a_model(folder: &Path, inner: &[PathBuf]) -> bool {
+fn is_a_model(folder: &Path, subfolders: &[PathBuf]) -> bool {
     let is_a_version = |path: &PathBuf| version_number(path).is_some() && path.join(FILE_NAME).exists();
-    folder.join(CONFIG_FILE).is_file() || inner.iter().any(is_a_version)
+    folder.join(CONFIG_FILE).is_file() || subfolders.iter().any(is_a_version)
 }
 
 fn plan(folder: &Path) -> Result<ImportPlan, String> {
@@ -102,7 +102,7 @@ fn version_number(path: &Path) -> Option<u64> {
     if name_of(path).starts_with('0') { None } else { name_of(path).parse().ok() }
 }
 
-/// Without a file, Triton reads everything from the model, and so does Starling.
+/// A missing `config.pbtxt` counts as empty. Like Triton, Starling then reads all settings from the model file.
 fn configuration(path: &Path) -> Result<MappedConfig, String> {
     let text = match text_file::read_file(path, CONFIG_BYTES_MAX) {
         Ok(text) => text,

@@ -9,7 +9,7 @@ const GROUP_COLUMNS: [&str; 9] =
     ["scope", "version", "from", "until", "segment", "segment_value", "class", "predictions", "labeled"];
 const METRIC_COLUMNS: [&str; 5] = ["metric", "value", "low", "high", "unknown"];
 
-/// `chosen` names the metrics; all if it is empty.
+/// Prints the metrics named in `chosen`, or all if it is empty. Columns that do not apply to a row are left empty.
 pub(super) fn print(
     response: &QualityResponse,
     chosen: &[String],

@@ -21,12 +21,12 @@ use super::ReleaseArgs;
 
 pub(super) struct ReleasePlan(RolloutSpec<VersionChoice>);
 
-fn local(error: impl std::fmt::Display) -> CliError {
+fn local_error(error: impl std::fmt::Display) -> CliError {
     CliError::Local(error.to_string())
 }
 
-pub(super) async fn template(server: &str, named: Option<&str>) -> Result<Template, CliError> {
-    let document = match named {
+pub(super) async fn template(server: &str, name_or_file: Option<&str>) -> Result<Template, CliError> {
+    let document = match name_or_file {
         None => return Ok(Template::default()),
         Some(file)
             if Path::new(file).extension().is_some_and(|ending| ending == "yaml" || ending == "yml") =>
@@ -39,11 +39,12 @@ pub(super) async fn template(server: &str, named: Option<&str>) -> Result<Templa
             resources(server).await?.get_resource(request).await?.into_inner().document
         }
     };
-    let mut document: Value = serde_json::from_str(&document).map_err(local)?;
-    serde_json::from_value(document["spec"].take()).map_err(local)
+    let mut document: Value = serde_json::from_str(&document).map_err(local_error)?;
+    serde_json::from_value(document["spec"].take()).map_err(local_error)
 }
 
-/// `--new-inputs` without those that the live version requires already, so that a pipeline may keep the flag.
+/// Returns the names in `--new-inputs` that the live version does not require yet. The others are ignored, so that a
+/// CI pipeline can pass the same flag for later releases.
 pub(super) async fn new_inputs(
     server: &str,
     args: &ReleaseArgs,
@@ -71,10 +72,11 @@ impl ReleasePlan {
         new_inputs: &[String],
         (from, to): (&str, &str),
     ) -> Result<Self, CliError> {
-        let model = model.parse().map_err(local)?;
-        let to = to.parse().map_err(local)?;
-        let plan = template.plan(&model, &to).map_err(|error| local(format!("the template: {error}")))?;
-        let from = Some(from.parse::<VersionRef>().map_err(local)?);
+        let model = model.parse().map_err(local_error)?;
+        let to = to.parse().map_err(local_error)?;
+        let plan =
+            template.plan(&model, &to).map_err(|error| local_error(format!("the template: {error}")))?;
+        let from = Some(from.parse::<VersionRef>().map_err(local_error)?);
         Ok(Self(RolloutSpec { from, new_inputs: new_inputs.to_vec(), ..plan }))
     }
 

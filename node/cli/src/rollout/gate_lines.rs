@@ -11,7 +11,7 @@ use super::super::{CliError, output};
 use super::words;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Length of a plot.
+/// Width of a plot, in characters.
 const CELLS: usize = 24;
 
 /// Returns nothing if the node has no history of the gates.

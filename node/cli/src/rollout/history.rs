@@ -43,7 +43,7 @@ pub(super) async fn run(server: &str, args: HistoryArgs) -> Result<(), CliError>
     output::print_table(COLUMNS, rows)
 }
 
-/// Adds the time in a human-readable format.
+/// Converts the event to JSON, and adds its time in a human-readable format.
 fn document(happening: &RolloutHappening) -> Result<serde_json::Value, CliError> {
     let mut document = serde_json::to_value(happening)
         .map_err(|error| CliError::Local(format!("an event cannot be shown: {error}")))?;

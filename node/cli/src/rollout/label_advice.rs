@@ -53,6 +53,7 @@ pub async fn label_advice(server: &str, spec: &RolloutSpec) -> Result<Vec<String
     Ok(gates.into_iter().filter_map(|gate| line(gate, &stable, &spec.from)).collect())
 }
 
+/// Returns the advice for one gate. `label` is the name of the stable version, not a ground truth label.
 fn line(gate: &RolloutGate, stable: &QualityGroup, label: &str) -> Option<String> {
     let Some(Test::Quality(test)) = &gate.test else { return None };
     let metric = gate_metric(test)?;
@@ -90,7 +91,7 @@ fn line(gate: &RolloutGate, stable: &QualityGroup, label: &str) -> Option<String
     ))
 }
 
-/// Two significant digits, and at most the six decimals that a margin can have.
+/// Rounds up to two significant digits, with at most the six decimals that a margin can have.
 fn rounded_up(margin: f64) -> String {
     let decimals = (1.0 - margin.log10().floor()).clamp(0.0, 6.0);
     let scale = 10_f64.powf(decimals);

@@ -47,12 +47,12 @@ pub(super) async fn run(server: &str, args: StartArgs) -> Result<(), CliError> {
         apply::start_rollout(server, manifest, args.again).await?;
     }
     for name in args.names {
-        start_known(server, name, args.dry_run).await?;
+        start_again(server, name, args.dry_run).await?;
     }
     Ok(())
 }
 
-async fn start_known(server: &str, name: String, dry_run: bool) -> Result<(), CliError> {
+async fn start_again(server: &str, name: String, dry_run: bool) -> Result<(), CliError> {
     let mut client = rollouts(server).await?;
     let request = GetRolloutRequest { name: name.clone(), stale: false };
     let spec = client.get_rollout(request).await?.into_inner().spec;

@@ -29,8 +29,8 @@ fn cache_folder() -> Option<PathBuf> {
     std::path::absolute(env_path("STARLING_CACHE").or_else(|| Some(user_cache()?.join("starling")))?).ok()
 }
 
-/// Reads the custom operators in `STARLING_CUSTOM_OP_LIBRARIES=FILE,…` and what Python models need, as nodes do,
-/// and loads the libraries that the operators need.
+/// Reads the settings for Python, custom operators and CUDA from the same environment variables as nodes do. Also
+/// loads the libraries in `STARLING_PRELOAD_LIBRARIES` into this process, because custom operators may need them.
 pub(crate) fn runtime_options(device: Device) -> Result<EngineOptions, CliError> {
     let env_paths = |variable: &str| -> Vec<PathBuf> {
         let files = std::env::var(variable).unwrap_or_default();

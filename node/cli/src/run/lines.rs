@@ -45,7 +45,8 @@ pub(super) async fn score_lines(mut scorer: StreamScorer) -> Result<(), CliError
                     OutgoingMessage::Deletion | OutgoingMessage::TooLarge | OutgoingMessage::Outputs(_) => {}
                 }
             }
-            scorer.before_commit()().map_err(CliError::Local)?;
+            let pre_commit_hook = scorer.before_commit();
+            pre_commit_hook().map_err(CliError::Local)?;
             output::print_text(&String::from_utf8_lossy(&text))?;
         }
         Ok(())

@@ -58,7 +58,7 @@ pub async fn load(file: ModelFile, options: EngineOptions) -> Result<LocalScorer
     Ok(scorer)
 }
 
-/// Downloads a version of the cluster, even if a file here is named like the model.
+/// Downloads a version from the cluster and loads it, even if a local file has the same name as the model.
 pub async fn download(
     model: &str,
     cluster: ClusterModelOptions<'_>,
@@ -90,7 +90,7 @@ pub async fn download(
     load(file, options).await
 }
 
-/// The looked-up inputs of a deployed model. Empty if the cluster does not report them.
+/// The inputs that a deployed model reads from a feature store. Empty if the cluster does not report them.
 pub(crate) async fn looked_up_inputs(server: &str, model: &str) -> LookedUpColumns {
     let Ok(mut client) = admin(server).await else { return LookedUpColumns::default() };
     let schema =

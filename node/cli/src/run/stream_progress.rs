@@ -46,7 +46,7 @@ impl StreamProgress {
 }
 
 impl LastReport {
-    /// `reason` is what the stream waits for now; empty if it does not wait.
+    /// Returns the line to print, if one is due. `reason` is what the stream waits for now; empty if it does not wait.
     fn next(&mut self, reason: &str, is_warning: bool, now: Instant) -> Option<String> {
         if reason == self.waits_for || now.saturating_duration_since(self.at) < LINES_EVERY {
             return None;

@@ -63,10 +63,11 @@ pub struct Settings {
     pub cuda_tf32: bool,
     pub custom_op_libraries: Vec<String>,
     pub preload_libraries: Vec<String>,
-    /// `None` to use the default interpreter on loopback, and none elsewhere.
+    /// If `None`, a node that listens on loopback uses the default interpreter, and any other node runs no Python.
     pub python: Option<PathBuf>,
     pub python_packages: String,
     pub python_env: Vec<String>,
+    /// In this key and the next, `record` means the inference log.
     pub record_location: Option<String>,
     pub record_interval: Duration,
     pub job_locations: Vec<String>,
@@ -100,6 +101,6 @@ pub struct Settings {
     pub log_level: String,
     /// 0 for the level that this binary supports.
     pub announce_feature_level: u64,
-    /// 0 to never fail the log.
+    /// For tests, which make writes to the Raft log fail. 0 turns this off.
     pub fail_log_after: u64,
 }

@@ -1,5 +1,5 @@
-//! Certificates for clients: the user's own, or one that the cluster's authority signs. New connections get
-//! the newest.
+//! The TLS certificate that a node presents to clients. The user supplies it, or the cluster's certificate authority
+//! signs it. It can be replaced while the node runs.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,14 +1,13 @@
-//! Detects whether a connection is receiving the head of an HTTP/1.1 request. hyper has a single time limit
-//! for slow heads and for connections that are idle between two requests. To limit only slow heads, each
-//! connection notes when it reads and when it responds.
+//! Detects whether a connection is receiving the *head* (request line and headers) of an HTTP/1.1 request. hyper has a
+//! single time limit for slow heads and for connections that are idle between two requests. To limit only slow heads,
+//! each connection notes when it reads and when it responds.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 /// First bytes of an HTTP/2 connection. No method of HTTP/1.1 begins with them.
-const HTTP2_MARK: &[u8] = b"PRI ";
+const HTTP2_PREFIX: &[u8] = b"PRI ";
 
 /// Counters of one connection. Only one task at a time increments them.
-/// The *head* of a request is its request line and headers.
 #[derive(Debug, Default)]
 pub(super) struct HeaderTracker {
     is_http2: AtomicBool,
@@ -53,7 +52,7 @@ impl HeaderTracker {
             return;
         }
         let reads = self.reads.load(Relaxed);
-        if reads == 0 && read.starts_with(HTTP2_MARK) {
+        if reads == 0 && read.starts_with(HTTP2_PREFIX) {
             self.is_http2.store(true, Relaxed);
         }
         self.reads.store(reads + 1, Relaxed);

@@ -114,11 +114,11 @@ impl IdleReaper {
             if unsent.budget().is_under_pressure() {
                 timeout.write_stall = timeout.write_stall.min(WRITE_STALL_MAX_LOW_MEMORY);
             }
-            let Some(fault) = record.check_timeouts(snapshot, timeout, now) else { return true };
-            link.port.count_closed(fault.as_str());
+            let Some(cause) = record.check_timeouts(snapshot, timeout, now) else { return true };
+            link.port.count_closed(cause.as_str());
             let port = link.port.name;
             let peer = link.peer.address;
-            let reason = fault.as_str();
+            let reason = cause.as_str();
             tracing::debug!(port, %peer, reason, unsent_bytes = snapshot.unsent_bytes, "a connection is closed");
             task.abort();
             false

@@ -20,7 +20,7 @@ pub(crate) enum ResponseBody {
     /// A body from the router.
     Routed(Body),
     Complete(Bytes),
-    /// A single message, followed by trailers. Requests for shadows are copied after the message is sent.
+    /// A single gRPC message, followed by trailers. The mirrored requests start after the message is sent.
     Message(Bytes, Option<Box<Copies>>),
     /// The body of a traced request. Its span ends when the body has been passed to the connection.
     Traced {

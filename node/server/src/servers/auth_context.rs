@@ -30,7 +30,7 @@ pub struct ModelPatterns(Option<Arc<[String]>>);
 pub(super) struct ModelForbidden(String);
 
 impl AuthContext {
-    /// A caller without a token, with access to all models. The entry of the port sets its role.
+    /// A caller without a token, with access to all models. Its role is set later, when `PortEntry` admits it.
     pub fn unrestricted(principal: Principal) -> Self {
         Self {
             principal,
@@ -61,7 +61,8 @@ impl ModelPatterns {
         if self.have(model) { Ok(()) } else { Err(ModelForbidden(model.to_owned())) }
     }
 
-    /// Like [`Self::check`], for a call that also finds deleted models by the folder of their inference log.
+    /// Like [`Self::check`], but also validates the name. This is for calls that use the name as a folder of the
+    /// inference log, where they also find deleted models.
     pub(super) fn parse(&self, model: &str) -> Result<ModelName, tonic::Status> {
         self.check(model)?;
         model.parse::<ModelName>().map_err(|error| tonic::Status::invalid_argument(error.to_string()))

@@ -1,5 +1,5 @@
 //! Decides who may push models that contain code. They run as the node's user and can read whatever it reads,
-//! the cluster's secret included. Pure.
+//! the cluster's secret included. Does no I/O.
 
 /// `Ok` if the caller may push code.
 pub(crate) type CodePermission = Result<(), CodeForbidden>;
@@ -20,7 +20,7 @@ pub enum CodeForbidden {
     /// The automation that pushes the model was not given the right.
     #[error("the automation needs `push: {{ code: true }}`")]
     OfAutomation,
-    /// Tokens for a node with `insecure` can be read in transit.
+    /// The node has the setting `insecure`, so a token from another machine could have been read in transit.
     #[error("a node with `insecure` takes it only from its own machine, by the address localhost")]
     OtherMachine,
 }

@@ -1,5 +1,5 @@
-//! Lets the web pages of listed origins send predictions and feedback. No cookie is allowed, so a page has only the token
-//! that it sends itself.
+//! Lets the web pages of listed origins send predictions and feedback. No cookie is allowed, so a page has only the
+//! token that it sends itself.
 
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -13,7 +13,7 @@ use super::answer_body::ResponseBody;
 /// Seconds for which a browser may cache a preflight. An origin that is taken off the list is still refused at once.
 const PREFLIGHT_AGE_MAX: HeaderValue = HeaderValue::from_static("600");
 
-/// The origin of a request, in its extensions, if that origin may call the endpoint.
+/// An origin that may call the endpoint. It is stored in the request's extensions.
 #[derive(Clone)]
 pub(super) struct ListedOrigin(HeaderValue);
 

@@ -11,12 +11,12 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// JSON up to this size is read and written on the connection's own thread.
 pub(super) const JSON_BYTES_MAX: usize = 64 * 1024;
-/// gRPC messages up to this size are read and written on the core itself. Their decoded size always stays
+/// gRPC messages up to this size are read and written on the connection's own thread. Their decoded size always stays
 /// within the limit of the decoder.
 pub(super) const MESSAGE_BYTES_MAX: usize = starling_api::protocol::CALL_BYTES_MAX;
 
-/// Creates the threads. They have normal priority, so they share busy cores with the rest. Must be dropped
-/// outside of any runtime.
+/// Creates the threads. They have normal priority, so they share busy cores with the node's other threads. The
+/// returned runtime must not be dropped inside another runtime.
 pub fn runtime(threads: usize) -> std::io::Result<Runtime> {
     Builder::new_multi_thread().worker_threads(threads.max(1)).thread_name("apart").enable_all().build()
 }

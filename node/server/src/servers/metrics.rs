@@ -29,7 +29,7 @@ pub(crate) fn observe(node: &Node) {
         let members = running.consensus.applied().state.members.iter().count();
         let live = running.peers.live().borrow().len();
         node.metrics.observe_cluster(&running.consensus.status(), live, members);
-        // The lock is taken only to shut the node down.
+        // `try_read` fails only during shutdown, which is the only time that the write lock is taken.
         if let Ok(Some(cluster)) = running.cluster.try_read().as_deref() {
             node.metrics.observe_left_out_of_gossip(cluster.left_out_of_gossip());
         }

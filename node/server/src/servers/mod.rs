@@ -75,8 +75,8 @@ pub fn rest(node: &Arc<Node>, web_ui: WebUi) -> PortEntry {
     entry
 }
 
-/// Signs in to the web UI with a token, and returns the sealed session. Wrong tokens are slowed down like
-/// those of other requests.
+/// Signs in to the web UI with a token, and returns the sealed session. The response to a wrong token is delayed,
+/// as it is for other requests.
 pub async fn sign_in(node: &Node, peer: &Peer, token: &str) -> Result<String, AuthError> {
     let signed_in = node.security.sign_in(peer, token);
     if let Err(refusal) = signed_in {
@@ -85,7 +85,7 @@ pub async fn sign_in(node: &Node, peer: &Peer, token: &str) -> Result<String, Au
     signed_in
 }
 
-/// Entry to the handlers of a test, which replace those of the metrics port.
+/// Like [`metrics()`], but serves a test's own `router`.
 #[cfg(test)]
 pub(crate) fn to_handlers(router: axum::Router, node: &Arc<Node>) -> PortEntry {
     PortEntry::new(PortProtocol::Metrics, router, node)

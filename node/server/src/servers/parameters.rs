@@ -1,5 +1,5 @@
-//! Reads the parameters of a prediction request, for gRPC and REST. `priority` and `timeout` are read where
-//! the request waits, which may be on another node. Unknown keys are passed on. Parameters that Starling
+//! Reads the parameters of a prediction request, for gRPC and REST. `priority` and `timeout` are read later,
+//! by the node that queues the request. Unknown keys are passed on. Parameters that Starling
 //! cannot support are refused, not ignored.
 
 use std::collections::HashMap;
@@ -29,7 +29,7 @@ pub(super) struct Parameters {
     pub(super) group: Option<Arc<str>>,
     /// Uses default values while a feature store is down.
     pub(super) defaults_in_outage: bool,
-    /// `None` if the parameter is neither true nor false.
+    /// Whether the model's ranking is applied. `None` if the parameter is neither true nor false.
     pub(super) is_ranked: Option<bool>,
     pub(super) mapped: Option<Arc<str>>,
 }

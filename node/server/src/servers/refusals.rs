@@ -9,7 +9,7 @@ use super::Peer;
 use super::security::AuthError;
 
 /// Delay of the response to a wrong token.
-const GUESS_TIME: Duration = Duration::from_secs(1);
+const GUESS_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of callers that are delayed at the same time. Further ones are answered at once, so that
 /// they use no memory.
 const GUESSING_MAX: usize = 256;
@@ -42,7 +42,7 @@ impl Refusals {
         if refusal == AuthError::UnknownToken
             && let Ok(_permit) = self.guessing.try_acquire()
         {
-            tokio::time::sleep(GUESS_TIME).await;
+            tokio::time::sleep(GUESS_DELAY).await;
         }
     }
 }

@@ -32,7 +32,8 @@ pub(super) async fn load(
 
 /// Always returns an error that explains why the model cannot be unloaded.
 pub(super) fn unload(node: &Node, model: &str) -> InferError {
-    match running(node).and_then(|running| running.inference.model_ready(model, "")) {
+    let default_version = "";
+    match running(node).and_then(|running| running.inference.model_ready(model, default_version)) {
         Ok(_) => InferError::Unimplemented(format!(
             "model '{model}' cannot be unloaded from one node; `starling model delete {model}` removes it from all"
         )),

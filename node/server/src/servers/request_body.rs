@@ -1,4 +1,4 @@
-//! The body of a request. A refusal is often written before its body has arrived. Over HTTP/1.1, hyper would
+//! The body of a request. A request is often refused before its body has arrived. Over HTTP/1.1, hyper would
 //! then close the connection without notice: a client that is still sending would never read the refusal, and
 //! one that reuses the connection would lose its next request. So the rest is read and discarded.
 
@@ -36,7 +36,8 @@ impl RequestBody {
 }
 
 impl UnreadBody {
-    /// Returns the work of discarding the rest, if there is any. Marks `response` if no request can follow it.
+    /// Returns a future that discards the rest of the body, if there is any. Adds `Connection: close` to `response` if
+    /// the connection cannot be reused.
     pub(crate) fn discard_after<B>(
         mut self,
         response: &mut Response<B>,

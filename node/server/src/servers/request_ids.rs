@@ -33,8 +33,8 @@ impl RequestIds {
                 && bytes.iter().all(|byte| byte.is_ascii_graphic())
         });
         let mut id = given.cloned().unwrap_or_else(|| self.make());
-        // The id is new in every response. If HTTP/2 remembered it, other headers would be pushed out of its
-        // table.
+        // The id is new in every response. Marking it as sensitive keeps it out of HTTP/2's header compression
+        // table, where it would evict headers that do repeat.
         id.set_sensitive(true);
         id
     }

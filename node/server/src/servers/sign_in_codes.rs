@@ -33,7 +33,7 @@ impl SignInCodes {
         text
     }
 
-    /// Returns the sealed session, and forgets the code.
+    /// Returns the signed session cookie, and forgets the code.
     pub fn take(&self, text: &str) -> Option<String> {
         let mut codes = self.0.lock();
         let index = codes.iter().position(|code| code.text == text)?;

@@ -24,8 +24,8 @@ pub(super) fn owner_of(client: SocketAddr) -> SocketOwner {
     classify_owners(&owners(client), rustix::process::geteuid().as_raw())
 }
 
-/// `own` is the user of this node. All `owners` have to be that user, because one of them may be another user
-/// who uses the same port.
+/// `own` is the user of this node. The result is `Own` only if all `owners` are that user, because sockets of
+/// different users can share a port, and any of them may be the caller's.
 fn classify_owners(owners: &[u32], own: u32) -> SocketOwner {
     let is_service = |owner: &u32| *owner != own && SERVICES.iter().any(|users| users.contains(owner));
     if owners.iter().any(is_service) {

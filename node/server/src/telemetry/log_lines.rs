@@ -14,8 +14,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// A pipe that polls as writable accepts at least this many bytes (POSIX calls it `PIPE_BUF`).
 const CHUNK_BYTES: usize = 4096;
-/// Time to wait for a slow reader, and the pause before the next wait after a timeout.
+/// Time to wait for a slow reader.
 const WAIT_TIMEOUT: Duration = Duration::from_millis(50);
+/// For this long after a timeout, lines that stderr cannot take at once are dropped without waiting.
 const RESUME_WAITING_AFTER: Duration = Duration::from_secs(10);
 
 static STDERR: Mutex<Lines> = Mutex::new(Lines { lost: 0, is_torn: false, last_timeout_at: None });

@@ -97,8 +97,8 @@ fn invalid_level(level: &str) -> Option<&str> {
     alone.filter(|word| !word.is_empty()).find(|word| word.parse::<LevelFilter>().is_err())
 }
 
-/// A bare level applies to this project's code. Directives are taken as they are, and also for the present
-/// names of crates.
+/// A bare level applies to this project's code. A list of directives is kept as it is, and each directive that
+/// names a former module path is repeated with the current path.
 fn directives(level: &str) -> String {
     if !level.contains([',', '=']) {
         return format!("{level},{QUIET_LIBRARIES}");

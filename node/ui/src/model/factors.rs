@@ -16,7 +16,7 @@ use super::super::{layout, query};
 use super::find;
 use super::try_it::loaded;
 
-/// Inputs that are shown.
+/// Maximum number of inputs that are shown.
 const INPUTS_MAX: usize = 30;
 
 /// Labels of the newest two versions, the older one first.
@@ -50,7 +50,7 @@ fn show(
     }
 }
 
-/// In the order of the last version.
+/// Renders a column for each version, and a row for each input, ordered by its importance in the newest version.
 fn table(versions: &[OfVersion]) -> Markup {
     let Some(newest) = versions.last() else { return html! {} };
     let largest =
@@ -92,10 +92,11 @@ pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>, he
     } else {
         None
     };
+    let is_live = false;
     Ok(layout::page(
         &page_request.view,
         &name,
-        false,
+        is_live,
         &show(&name, &versions, answer.as_ref(), &page_request.view),
     ))
 }

@@ -1,4 +1,4 @@
-//! Decides which traffic split the button "Roll back" restores. Pure.
+//! Decides which traffic split the button "Roll back" restores. Does no I/O.
 
 use jiff::SignedDuration;
 
@@ -32,7 +32,8 @@ pub(super) fn target(changes: &[RouteChange], is_healthy: impl Fn(u64) -> bool) 
     let mut ceiling = newest_version(present).saturating_sub(1);
     let mut found = Rollback::NoEarlierSplit;
     for (successor, earlier) in changes.iter().zip(&changes[1..]) {
-        // A version that is newer than all of a later split has been withdrawn.
+        // `ceiling` is the highest ordinal that may be restored. A version that is newer than every version in a later
+        // split was withdrawn, and must not return.
         ceiling = ceiling.min(newest_version(successor));
         let has_lasted = successor.at.duration_since(earlier.at) >= SPLIT_STABLE_AFTER;
         let is_stable = !earlier.is_rollout_step && (earlier.weights.len() == 1 || has_lasted);

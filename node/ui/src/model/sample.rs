@@ -29,7 +29,7 @@ pub(super) struct Trial {
     pub snippets: Snippets,
     /// Sent for the inputs for which no file is chosen.
     pub sample: Vec<Input>,
-    /// Whether the sample only has the right types.
+    /// Whether the sample has placeholder values of the right types instead of real data.
     pub has_placeholders: bool,
 }
 
@@ -78,7 +78,7 @@ fn fields(tensors: &[Tensor], sample: &[Input]) -> Vec<(String, String)> {
         let is_off = tensor.datatype == "BOOL" && elements(tensor) == 1 && text != "true";
         (!is_off).then(|| (format!("{INPUT}{}", tensor.name), text))
     };
-    // The choice of versions keeps the list from being empty when all inputs are checkboxes.
+    // An empty list means "no sample". The field `version` prevents that when all inputs are unchecked checkboxes.
     tensors.iter().filter_map(field).chain([("version".to_owned(), "*".to_owned())]).collect()
 }
 

@@ -65,7 +65,7 @@ fn extract_plots(answer: &QueryResult) -> Option<(Steps, Vec<ColumnPlot>)> {
     for column in numbers.into_iter().take(PLOTS_MAX) {
         let mut lines: BTreeMap<String, Vec<Option<f64>>> = BTreeMap::new();
         for (row, time) in answer.rows.iter().zip(&times) {
-            let name: Vec<String> = names.iter().filter_map(|name| row.get(*name)).map(named).collect();
+            let name: Vec<String> = names.iter().filter_map(|name| row.get(*name)).map(cell_text).collect();
             let line = lines.entry(name.join(" ")).or_insert_with(|| vec![None; steps.count as usize]);
             let slot = line.get_mut(((time - steps.from) / steps.step) as usize)?;
             // Several rows with the same time and name do not form a series.
@@ -83,7 +83,7 @@ fn extract_plots(answer: &QueryResult) -> Option<(Steps, Vec<ColumnPlot>)> {
     Some((steps, plots))
 }
 
-fn named(cell: &Value) -> String {
+fn cell_text(cell: &Value) -> String {
     match cell {
         Value::String(text) => text.clone(),
         Value::Null => "–".to_owned(),

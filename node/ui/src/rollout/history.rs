@@ -37,6 +37,7 @@ pub(super) async fn gather(api: &AdminApi, rollout: &Rollout) -> Result<Arc<Vec<
         newest.truncate(DISPLAYED_MAX);
     }
     let newest = Arc::new(Vec::from(newest));
+    // A revision is the Raft log index of the rollout's latest event. Only a history that ends there is cached.
     if newest.first().is_some_and(|last| last.log_index == revision) {
         cache.insert(revision, Arc::clone(&newest));
     }

@@ -14,7 +14,7 @@ use super::candidate;
 /// More steps would not fit on a phone.
 const DISPLAYED_MAX: usize = 6;
 
-/// Renders nothing for rollouts with a single stage: its next step is more informative.
+/// Renders nothing for a rollout with a single stage, because there is no progress between stages to show.
 pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &PageContext) -> Markup {
     let count = rollout.stages.len();
     let present = rollout.stage as usize;

@@ -13,7 +13,7 @@ use super::{candidate, experiment, steering};
 struct Row<'a> {
     rollout: &'a Rollout,
     version: RolloutVersion,
-    /// Without the leader, only the weight is known.
+    /// Whether the leader has reported the version's metrics. Otherwise only the weight is known.
     is_counted: bool,
 }
 
@@ -26,8 +26,8 @@ impl Row<'_> {
     }
 }
 
-/// A numeric column that is not sortable.
-fn numbers<'a>(
+/// A column that is not sortable.
+fn column<'a>(
     title: &'static str,
     class: &'static str,
     cell: fn(&Row<'a>, &PageContext) -> Option<Markup>,
@@ -50,32 +50,32 @@ pub(super) fn show(rollout: &Rollout, view: &PageContext) -> Markup {
     // On a phone, the rewards and buttons of an experiment leave no room for its requests.
     let request_class = if candidate(rollout).is_empty() { "num wide" } else { "num" };
     let columns = [
-        numbers("Version", "", |row, _| Some(name(&row.version))),
-        numbers("Traffic", "num", |row, _| Some(html! { (weight(row.version.weight_ppm)) })),
-        numbers("Requests", request_class, |row, _| row.counted(|version| Some(count(version.requests)))),
-        numbers("Error rate", request_class, |row, _| {
+        column("Version", "", |row, _| Some(name(&row.version))),
+        column("Traffic", "num", |row, _| Some(html! { (weight(row.version.weight_ppm)) })),
+        column("Requests", request_class, |row, _| row.counted(|version| Some(count(version.requests)))),
+        column("Error rate", request_class, |row, _| {
             row.counted(|version| share(version.errors, version.requests))
         }),
-        numbers("p50", "num wide", |row, _| row.counted(|version| version.latency_p50_us.map(latency))),
-        numbers("p99", "num wide", |row, _| row.counted(|version| version.latency_p99_us.map(latency))),
-        numbers("Units", "num wide", |row, _| row.counted(|version| version.units.map(count))),
-        numbers("Rewards", "num wide", |row, _| {
+        column("p50", "num wide", |row, _| row.counted(|version| version.latency_p50_us.map(latency))),
+        column("p99", "num wide", |row, _| row.counted(|version| version.latency_p99_us.map(latency))),
+        column("Units", "num wide", |row, _| row.counted(|version| version.units.map(count))),
+        column("Rewards", "num wide", |row, _| {
             row.counted(|version| (version.rewards > 0).then(|| count(version.rewards)))
         }),
-        numbers("Mean", "num", |row, _| row.counted(|version| version.reward_mean.map(number))),
-        numbers("Interval", "num wide", |row, _| row.counted(interval)),
-        numbers("Lift", "num wide", |row, _| row.counted(|version| version.lift.map(experiment::lift))),
-        numbers("P(best)", "num", |row, _| row.counted(|version| version.probability_best.map(percent))),
-        numbers("Compared", "num wide", |row, _| {
+        column("Mean", "num", |row, _| row.counted(|version| version.reward_mean.map(number))),
+        column("Interval", "num wide", |row, _| row.counted(interval)),
+        column("Lift", "num wide", |row, _| row.counted(|version| version.lift.map(experiment::lift))),
+        column("P(best)", "num", |row, _| row.counted(|version| version.probability_best.map(percent))),
+        column("Compared", "num wide", |row, _| {
             row.counted(|version| version.copies.map(|copies| count(copies.compared)))
         }),
-        numbers("Agreement", "num", |row, _| {
+        column("Agreement", "num", |row, _| {
             row.counted(|version| version.copies.and_then(|copies| share(copies.agreed, copies.compared)))
         }),
-        numbers("Failed copies", "num wide", |row, _| {
+        column("Failed copies", "num wide", |row, _| {
             row.counted(|version| version.copies.map(|copies| count(copies.errors)))
         }),
-        numbers("", "num", |row, view| steering::winner(row.rollout, &row.version, view)),
+        column("", "num", |row, view| steering::winner(row.rollout, &row.version, view)),
     ];
     let table: HtmlTable<'_, Row<'_>> =
         HtmlTable { kind: "version", columns: &columns, name: |row| &row.version.version };

@@ -23,7 +23,7 @@ pub(super) struct Repetition {
     /// The columns that are the same in all rows of a request.
     pub(super) columns: BTreeSet<String>,
     has_few_requests: bool,
-    /// The mean size of a row's request; 1 if rows count as independent.
+    /// The number of rows in the request that a row belongs to, averaged over all rows; 1 if rows count as independent.
     request_rows: f64,
     /// The fraction of the period's rows that is in the sample.
     sampled_share: f64,
@@ -48,8 +48,8 @@ impl Repetition {
     /// requests.
     pub(super) fn against_table(&self, rows: u64, column: &str) -> Option<Divisors> {
         // The table must still count as at least `ROWS_MIN` independent rows.
-        let most = if self.repeats(column) { rows as f64 / ROWS_MIN as f64 } else { 1.0 };
-        Some(Divisors { reference: self.request_rows.min(most).max(1.0), current: self.divisor(column)? })
+        let limit = if self.repeats(column) { rows as f64 / ROWS_MIN as f64 } else { 1.0 };
+        Some(Divisors { reference: self.request_rows.min(limit).max(1.0), current: self.divisor(column)? })
     }
 }
 
@@ -82,7 +82,7 @@ where
         self.repetition(features::repeating(path_of(&probe), REQUEST).await?, sample).await
     }
 
-    /// For a period in which these columns are known to repeat.
+    /// Measures the sizes of the requests in a period whose repeating `columns` are already known.
     pub(super) async fn repetition(
         &self,
         columns: BTreeSet<String>,

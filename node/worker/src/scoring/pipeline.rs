@@ -27,7 +27,8 @@ impl Pipeline {
         Selection { from, texts, has_large_batches: self.model.has_costly_runs(), ..Selection::default() }
     }
 
-    /// Maps the columns of the table to the inputs. If the table lacks one of `looked_up`, the error suggests a join.
+    /// Maps the columns of the table to the inputs. `looked_up` are the inputs that the deployed model reads from a
+    /// feature store. If the table lacks one of them, the error suggests a join.
     pub fn scorer(
         &self,
         source: &Source,

@@ -79,7 +79,8 @@ fn integer(json: &[u8]) -> Option<i64> {
     str::from_utf8(json).ok().filter(|text| *text != "-0")?.parse().ok()
 }
 
-/// The nearest FP64, or NaN for a missing value. `None` also for an integer that it may not hold exactly.
+/// Parses the first value as the nearest FP64, or as NaN if it is missing, and returns it with its end position.
+/// Returns `None` for other text, and for an integer that an FP64 may not hold exactly.
 #[inline(always)]
 fn leading_float(values: &[u8]) -> Option<(f64, usize)> {
     let short = leading_decimal(values).filter(|(_, end)| &values[..*end] != b"-0");

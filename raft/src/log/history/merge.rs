@@ -28,8 +28,8 @@ pub struct Merge {
 }
 
 impl Merge {
-    /// Plans the oldest merge that is due. `gaps` are those of the segments' class. A segment claims all events
-    /// between its ends, so none may span a gap.
+    /// Plans the oldest merge that is due. `gaps` are the ranges of events that this node is missing. Readers assume
+    /// that a segment has all events between its first and its last, so a merged segment must not span a gap.
     pub(super) fn plan(dir: &Path, sealed: &[SealedSegment], gaps: &Gaps) -> Option<Self> {
         let belong_together = |previous: &SealedSegment, next: &SealedSegment| {
             let both = previous.name.first_index.get()..next.last.index.get() + 1;

@@ -37,7 +37,7 @@ impl HighWater {
         (self.generation % SLOTS as u64) as usize
     }
 
-    /// Encodes the record, shorter than a sector.
+    /// Encodes the record. The result is shorter than a disk sector.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut body = Vec::with_capacity(64);
         body.extend_from_slice(&self.generation.to_be_bytes());

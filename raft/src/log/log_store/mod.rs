@@ -35,7 +35,7 @@ pub struct OpenLog {
     pub fatal: watch::Receiver<Option<String>>,
 }
 
-/// Opens the log in `dir`, or creates both, and verifies the whole log against the acknowledged writes.
+/// Opens the log in `dir`, creating it if necessary, and verifies the whole log against the acknowledged writes.
 /// Blocks, for up to seconds if the log is long.
 pub fn open(dir: &Path, options: LogStoreOptions) -> Result<OpenLog, OpenError> {
     let disk = SledDisk::open(dir, &options)?;

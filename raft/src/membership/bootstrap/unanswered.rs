@@ -96,7 +96,7 @@ impl UnreachableSeeds {
     }
 }
 
-/// `code` is the result of a call to the address.
+/// Finds out why a call to the address failed with `code`.
 async fn find_fault(address: &str, code: Code) -> SeedError {
     // Any other code was sent by a server.
     if !matches!(code, Code::Unavailable | Code::DeadlineExceeded) {

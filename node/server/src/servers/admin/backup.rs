@@ -20,7 +20,7 @@ use crate::servers::Node;
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
-/// Housekeeping waits for a backup, so a client that stops reading is disconnected after this time.
+/// A running backup keeps old files from being deleted, so a client that stops reading is disconnected after this time.
 const CLIENT_IDLE_MAX: Duration = Duration::from_mins(10);
 /// Only the owner may read the files, since they contain the whole state of the cluster.
 const MODE: u32 = 0o600;

@@ -39,7 +39,7 @@ pub(super) async fn list(
     let (answers, silent) =
         query_selected(running, timeout, node_selection, || own(running, &request), query).await?;
     let mut records: Vec<_> = answers.into_iter().flat_map(|answer| answer.records).collect();
-    // Records of a deleted model can still be listed, so the model is checked only if there are none.
+    // Records of a deleted model can still be listed, so an unknown model is an error only if it has no records.
     if records.is_empty() && request.decision.is_empty() {
         lists::selected(&running.consensus.applied().state, &request.model, &ModelPatterns::default())?;
     }
@@ -62,6 +62,7 @@ pub(super) fn own(
     let filter = RecordFilter { model: request.model.clone(), decision, limit: limit(request) };
     let mut records = running.inference.decision_records(&filter);
     let state = running.consensus.applied().state;
+    // Removes the parameters that each model's settings redact.
     let mut redacted = HashMap::new();
     for DecisionRecord { version, parameters, parameters_left_out, .. } in &mut records {
         let model = &version.key.model;

@@ -34,10 +34,12 @@ pub(super) async fn compare(
     let running = node.running()?;
     // The inference log can be read without a quorum too.
     let state = if running.consensus.status().has_quorum {
-        lists::state(running, false, read_timeout).await?.state
+        let allow_stale = false;
+        lists::state(running, allow_stale, read_timeout).await?.state
     } else {
         running.consensus.applied().state
     };
+    // Fails if the model does not exist.
     named(&state, &request.model)?;
     let length = |millis: u64| Duration::from_millis(millis).min(PERIOD_MAX);
     // The baseline is a reference table, unless `earlier_ms` selects an earlier period.

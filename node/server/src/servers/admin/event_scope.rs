@@ -1,4 +1,4 @@
-//! Removes the parts of an event that a model-scoped token may not see. Pure.
+//! Removes the parts of an event that a model-scoped token may not see. Does no I/O.
 
 use std::sync::Arc;
 
@@ -39,10 +39,10 @@ pub(super) fn cut(event: &mut Event, at: LogIndex, scope: Scope<'_>) -> bool {
             });
             !details.is_empty()
         }
-        // One event has the rewards of all rollouts.
+        // This event holds the rewards of all rollouts, including those of models outside the scope.
         Event::Rollout(RolloutEvent::FeedbackRecorded { .. }) => false,
         Event::Rollout(RolloutEvent::RolloutStarted { spec, .. }) => scope.models.have(spec.model.as_str()),
-        // A later rollout of the same name may be another team's.
+        // Names can be reused, so an event from before the rollout's start may be about another team's model.
         Event::Rollout(event) => {
             let rollout = event.rollout().and_then(|name| scope.state.rollouts.get(name.as_str()));
             rollout.is_some_and(|rollout| {

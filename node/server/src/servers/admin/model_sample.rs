@@ -1,5 +1,5 @@
-//! `ModelSample` and `ModelCategories` fetch a version's sample and training categories from a node that has
-//! it loaded.
+//! `ModelSample` and `ModelCategories` fetch a version's sample (an example input) and training categories from a
+//! *holder*, which is a node that has the version loaded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +25,8 @@ pub(super) async fn get(
     let running = node.running()?;
     models.check(&request.model)?;
     let mut sample = from_holder(running, &request, timeout).await?;
-    // A predictor's token may be published in a web page. The sample may come from an older node, so it is redacted
-    // here.
+    // Lower roles must not see redacted inputs, because a predictor's token may be published in a web page. The inputs
+    // are removed here, because the holder may be an older node that does not remove them.
     if role < Role::Deployer {
         let redacted = redacted_names(&running.consensus.applied().state, &request.model);
         sample.inputs.retain(|input| !is_match(&redacted, &input.name));

@@ -36,17 +36,17 @@ pub(super) fn stream(
     timeout: Option<Duration>,
 ) -> Result<ResponseStream<QueryResponse>, Status> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
-        let answered = inference_log::query(node.running()?, &models, request, timeout).await;
-        send(answered?, &sender).await
+        let result = inference_log::query(node.running()?, &models, request, timeout).await;
+        send(result?, &sender).await
     })
 }
 
-async fn send(mut answered: QueryFile, sender: &Sender<ChunkResult>) -> Result<(), Status> {
-    let notes = std::mem::take(&mut answered.notes);
-    let columns = std::mem::take(&mut answered.columns).into_iter();
+async fn send(mut result: QueryFile, sender: &Sender<ChunkResult>) -> Result<(), Status> {
+    let notes = std::mem::take(&mut result.notes);
+    let columns = std::mem::take(&mut result.columns).into_iter();
     let columns = columns.map(|(name, datatype)| Column { name, datatype }).collect();
-    let mut chunks = ReaderStream::with_capacity(&mut answered.file, CHUNK_BYTES);
-    let mut part = Part::Header(Header { rows: answered.rows, notes, columns });
+    let mut chunks = ReaderStream::with_capacity(&mut result.file, CHUNK_BYTES);
+    let mut part = Part::Header(Header { rows: result.rows, notes, columns });
     // Sending fails if the client has disconnected.
     while sender.send(Ok(QueryResponse { part: Some(part) })).await.is_ok() {
         let Some(chunk) = chunks.next().await else { break };

@@ -1,5 +1,5 @@
-//! Computes time series of requests or messages per second for models, nodes and streams. Does no I/O. A `HistoryBucket` holds
-//! one node's counts for one time bucket.
+//! Computes time series of requests or messages per second for models, nodes and streams. Does no I/O.
+//! A `HistoryBucket` holds one node's counts for one time bucket.
 
 use starling_control::alerts::{Signal, Unit};
 use starling_control::jobs::Job;
@@ -72,7 +72,7 @@ pub(super) fn rate(
     let mut sums: Vec<Option<f64>> = vec![None; steps.count];
     for (node_id, buckets) in nodes {
         for bucket in buckets {
-            if let Some((index, rate)) = steps.index_of(bucket.start_s).zip(from_bucket(bucket, *node_id, id))
+            if let Some((index, rate)) = steps.index_of(bucket.start_s).zip(bucket_rate(bucket, *node_id, id))
             {
                 *sums[index].get_or_insert(0.0) += rate;
             }
@@ -83,7 +83,7 @@ pub(super) fn rate(
 }
 
 /// The object's rate in one bucket; `None` if the node has no count for the object.
-fn from_bucket(bucket: &HistoryBucket, node_id: NodeId, id: SeriesId) -> Option<f64> {
+fn bucket_rate(bucket: &HistoryBucket, node_id: NodeId, id: SeriesId) -> Option<f64> {
     match id {
         SeriesId::Node(wanted) => (wanted == node_id).then(|| per_second(bucket.requests, bucket)),
         SeriesId::Stream(uid) => {

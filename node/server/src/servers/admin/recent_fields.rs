@@ -14,10 +14,10 @@ use crate::servers::node::RunningNode;
 /// The time that the counts cover, for messages.
 pub(super) const WINDOW_TEXT: &str = "the last minute";
 
-/// The sums of all nodes. Only successful requests count, so malformed ones block nothing.
+/// The sums of all nodes. Only successful requests count, so malformed ones cannot cause a change to be refused.
 #[derive(Debug, Default)]
 pub(super) struct ClusterFieldCounts {
-    /// Requests whose version the weights or a rollout chose.
+    /// Requests that follow the traffic split: the route's weights or a rollout chose their version.
     pub(super) drawn: FieldCounts,
     /// Requests that named their version, or for which a rule chose it.
     pub(super) directed: FieldCounts,
@@ -65,7 +65,7 @@ pub(super) async fn gather(
     Ok(sums)
 }
 
-/// Returns the sums of the nodes that respond in time, and the other nodes.
+/// Returns the sums of the nodes that respond in time, and a list of the nodes that did not.
 pub(super) async fn gather_available(
     running: &RunningNode,
     model: &str,

@@ -55,7 +55,8 @@ pub(super) async fn call(node: &Node, request: CallRemoteRequest) -> Result<Call
     Ok(CallRemoteResponse { outputs: outputs.into_iter().map(through_node::output_to_wire).collect() })
 }
 
-/// Refuses a stream whose messages would all become dead letters.
+/// Refuses a stream job whose remote version accepts only raw JSON bodies, because none of its messages could be
+/// scored. `document` is the job's manifest.
 pub(super) fn check_stream(state: &State, document: &str) -> Result<(), Status> {
     let Some(job) = document::spec::<Job>(document).filter(Job::is_stream) else { return Ok(()) };
     let Some(model) = state.models.get(job.model.as_str()) else { return Ok(()) };
@@ -74,7 +75,8 @@ pub(super) fn check_stream(state: &State, document: &str) -> Result<(), Status> 
     }
 }
 
-/// `None` unless `files` are those of a remote version, so that no other process gets the node's secret.
+/// Returns the address and secret file with which a worker process calls the service through this node. Returns `None`
+/// unless the folder `files` holds a remote version, so that workers for other models do not get the node's secret.
 pub(super) fn access(node: &Node, model: &str, files: &Path) -> Option<RemoteAccess> {
     if !files.join(REMOTE_FILE).is_file() {
         return None;

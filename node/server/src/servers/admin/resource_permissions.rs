@@ -27,7 +27,7 @@ pub(super) fn check(
     if key.kind.as_str() == DriftReference::NAME {
         return check_drift_reference(caller, state, key, document);
     }
-    // Contacts, for example, decide which secrets of a node are sent where.
+    // Kinds other than silences require an admin. A `Contact`, for example, decides where a node's secrets are sent.
     let required_role = if key.kind.as_str() == Silence::NAME { Role::Deployer } else { Role::Admin };
     security::check(caller.role, required_role)?;
     if key.kind.as_str() == Token::NAME && document.is_some_and(allows_code) {
@@ -118,7 +118,7 @@ fn is_silence_for(document: &str, models: &ModelPatterns) -> bool {
     let Some(only) = document["spec"]["only"].as_str() else { return false };
     let name =
         ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind)).unwrap_or(only);
-    // `m*` also matches `model fraud`.
+    // A pattern such as `m*` matches the prefix `model `, and so would silence the alerts of all models.
     let is_for_all = ["model *", "version *", "segment *"].iter().any(|all| matches_pattern(only, all));
     models.cover(name.split(' ').next().unwrap_or_default()) && (!is_for_all || models.cover("*"))
 }

@@ -71,7 +71,7 @@ pub(super) fn own(
     Ok(ShadowExamplesResponse { examples, silent: Vec::new() })
 }
 
-/// Returns the rollout with this name, unless a model has it too.
+/// Returns the rollout with this name, unless a model has the same name, which takes precedence.
 fn rollout_named<'a>(state: &'a State, name: &str) -> Option<&'a Arc<Rollout>> {
     if state.models.get(name).is_none() { state.rollouts.get(name) } else { None }
 }

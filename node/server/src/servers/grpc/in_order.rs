@@ -37,6 +37,7 @@ where
             None if requests.is_done() => return Poll::Ready(None),
             None => return Poll::Pending,
             Some(Ok(task)) => task,
+            // This request could not be read, so its error is the next item of the stream.
             Some(Err(_)) => return Poll::Ready(running.pop_front().and_then(Result::err).map(Err)),
         };
         let ended = ready!(Pin::new(task).poll(context));

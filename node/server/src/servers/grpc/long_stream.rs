@@ -60,8 +60,8 @@ struct StreamResponses {
     moved: Option<OffloadedResponses>,
 }
 
-/// Responses that are made on another thread. Each one is made only when it is requested, so that no response
-/// waits for a client without being counted.
+/// Responses that are made on another thread. Each one is made only when it is requested, because a response
+/// that waited in the channel would not count against the memory budget for unsent responses.
 struct OffloadedResponses {
     wanted: Arc<Notify>,
     is_requested: bool,
@@ -108,6 +108,7 @@ impl HttpBody for StreamResponses {
         let Self { stream, body, moved } = &mut *self;
         if !stream.takes_long() {
             let frame = Pin::new(&mut *body).poll_frame(context);
+            // The poll may have reached a large message, which sets the flag.
             if frame.is_ready() || !stream.takes_long() {
                 return frame;
             }

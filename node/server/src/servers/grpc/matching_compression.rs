@@ -13,7 +13,7 @@ use tower::Service;
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const ACCEPTED: HeaderName = HeaderName::from_static("grpc-accept-encoding");
 
-/// Wraps a gRPC service with this rule.
+/// Wraps a gRPC service so that it compresses only the responses to compressed requests.
 #[derive(Debug, Clone)]
 pub(super) struct MatchCompression<S>(pub(super) S);
 

@@ -94,13 +94,15 @@ impl MessagesService {
         });
         let responses = responses.map(|ready| {
             let (response, answer) = ready?;
-            Ok(InferRowsResponse { answer: Some(in_stream_form(Ok(answer), false)?), ..response })
+            let status_wanted = false;
+            Ok(InferRowsResponse { answer: Some(in_stream_form(Ok(answer), status_wanted)?), ..response })
         });
         Ok(Response::new(Box::pin(responses)))
     }
 }
 
 fn in_one_message(ready: Result<Vec<StreamResponse>, Status>) -> Result<InferAllResponse, Status> {
-    let answers = ready?.into_iter().map(|answer| in_stream_form(Ok(answer), false));
+    let status_wanted = false;
+    let answers = ready?.into_iter().map(|answer| in_stream_form(Ok(answer), status_wanted));
     Ok(InferAllResponse { answers: answers.collect::<Result<_, _>>()? })
 }

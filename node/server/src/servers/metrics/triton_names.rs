@@ -39,7 +39,7 @@ const SERIES: [Series; 8] = [
 /// Appends the counters in Prometheus' text format.
 pub(super) fn write(counted: &[(ModelStatistics, FailureCounts)], text: &mut String) {
     for (name, help, value) in SERIES {
-        head(name, help, text);
+        write_header(name, help, text);
         for (counts, _) in counted {
             let model = &counts.name;
             let version = &counts.version;
@@ -51,7 +51,7 @@ pub(super) fn write(counted: &[(ModelStatistics, FailureCounts)], text: &mut Str
             );
         }
     }
-    head("request_failure", "Failed inference requests, by reason.", text);
+    write_header("request_failure", "Failed inference requests, by reason.", text);
     for (counts, failures) in counted {
         let model = &counts.name;
         let version = &counts.version;
@@ -69,7 +69,7 @@ pub(super) fn write(counted: &[(ModelStatistics, FailureCounts)], text: &mut Str
     }
 }
 
-fn head(name: &str, help: &str, text: &mut String) {
+fn write_header(name: &str, help: &str, text: &mut String) {
     let _ = writeln!(text, "# HELP nv_inference_{name} {help}\n# TYPE nv_inference_{name} counter");
 }
 

@@ -63,12 +63,12 @@ pub(super) async fn answer(
             timeout,
         )
         .await
-        .map_err(refused)
+        .map_err(to_rest_error)
     }));
     let answered = answered
         .await
         .map_err(|error| RestError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;
-    // An error of a disk may contain characters that headers do not allow.
+    // A note may quote an I/O error, with characters that headers do not allow.
     let notes: String =
         answered.notes.join("; ").chars().filter(|letter| (' '..='~').contains(letter)).collect();
     let head = [
@@ -85,7 +85,7 @@ pub(super) async fn answer(
     Ok(response)
 }
 
-fn refused(error: InferenceLogError) -> RestError {
+fn to_rest_error(error: InferenceLogError) -> RestError {
     let status = match error {
         InferenceLogError::Mistake(_) | InferenceLogError::NothingRecorded(_) => StatusCode::BAD_REQUEST,
         InferenceLogError::Failed(_) | InferenceLogError::Died(_) => StatusCode::SERVICE_UNAVAILABLE,

@@ -9,8 +9,8 @@ use starling_engine::InferError;
 use super::error::RestError;
 use crate::servers::auth_context::AuthContext;
 
-/// Model and version of a path, percent-decoded. If a handler takes it as an argument, the caller is allowed
-/// to use the model.
+/// Model and version of a path, percent-decoded. Extracting it as a handler's argument also checks that the
+/// caller may use the model.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub(in crate::servers) struct ModelPath {
     pub(in crate::servers) model: String,

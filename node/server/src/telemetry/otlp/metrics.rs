@@ -57,7 +57,7 @@ pub(super) fn totals(families: &[MetricFamily], period: ExportPeriod) -> Vec<Met
     families.iter().filter_map(described).collect()
 }
 
-/// JSON has no representation for values that are not finite.
+/// Converts values to data points. Skips those that are not finite, because JSON cannot represent them.
 fn numbers<'a>(
     values: impl Iterator<Item = (&'a proto::Metric, f64)>,
     period: ExportPeriod,

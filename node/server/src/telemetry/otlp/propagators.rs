@@ -26,6 +26,7 @@ impl Propagator {
             Self::TraceContext => Traceparent::read(headers.get(TRACEPARENT)?.to_str().ok()?),
             Self::B3 => {
                 let single = text("b3").and_then(|header| {
+                    // The format is `TRACE-SPAN-SAMPLED`. A last field of `d` means debug, which implies sampling.
                     let mut fields = header.split('-');
                     context(fields.next()?, fields.next()?, matches!(fields.next(), Some("1" | "d")))
                 });

@@ -8,8 +8,8 @@ use starling_serving::traceparent::Traceparent;
 
 use super::propagators::{Propagator, trace_state};
 
-/// Ids are compared by 63 of their bits, like in the other implementations of OpenTelemetry, so that all
-/// services choose the same traces.
+/// The threshold that samples all traces. 63 bits of a trace id are compared with the threshold, as in other
+/// implementations of OpenTelemetry, so that all services choose the same traces.
 const ALL: u64 = 1 << 63;
 
 /// By default, a request is traced only if its caller's trace is sampled, and this node starts no traces.
@@ -23,7 +23,8 @@ pub(super) struct Sampler {
 
 impl Default for Sampler {
     fn default() -> Self {
-        Self::new(true, 0.0)
+        let follows_caller = true;
+        Self::new(follows_caller, 0.0)
     }
 }
 

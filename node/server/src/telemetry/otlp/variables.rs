@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::settings::TelemetrySignal;
 
 const EXPORTER: &str = "OTEL_EXPORTER_OTLP_";
-/// These follow [`EXPORTER`], either directly or after the name of a signal.
+/// Suffixes of [`EXPORTER`]. A signal's name may come in between, as in `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT`.
 const EXPORTER_OPTIONS: [&str; 9] = [
     "ENDPOINT",
     "PROTOCOL",

@@ -7,8 +7,8 @@ use starling_statistics::quality::Ideal;
 use super::super::report::TimeAxis;
 use super::{Estimate, as_loss, estimate};
 
-/// A decline must be this many standard errors. Each period of each segment is tried as its start, so the usual two
-/// would raise false alarms on every page.
+/// A decline must exceed this many standard errors. Each period of each segment is tried as its start, so the usual
+/// threshold of two would raise false alarms on every page.
 const ERRORS_MIN: f64 = 4.0;
 /// The width of a 95% interval, in standard errors.
 const INTERVAL_ERRORS: f64 = 3.92;
@@ -75,6 +75,7 @@ fn standard_error(estimate: Estimate) -> f64 {
     (estimate.high - estimate.low) / INTERVAL_ERRORS
 }
 
+/// Combines the estimates of several periods into one, weighted by their numbers of rows.
 fn pooled(periods: &[Option<(Estimate, f64)>]) -> Option<Estimate> {
     let known = || periods.iter().flatten();
     let rows = Some(known().map(|(_, rows)| rows).sum::<f64>()).filter(|rows| *rows > 0.0)?;

@@ -32,7 +32,7 @@ pub(super) fn show(found: &QualityPanel, metric: &str, grid: &TimeAxis, view: &P
         .filter(|(at, _)| within.contains(at))
         .map(|(at, words)| (*at, words.as_str()))
         .collect();
-    // The marks of a rollout's steps would cover each other. The newest change within a period is the one that holds.
+    // The marks of a rollout's steps would cover each other. Of changes that are close, only the newest is kept.
     changes.dedup_by(|older, newer| newer.0.duration_since(older.0) < grid.step / 2);
     changes.truncate(CHANGES_MAX);
     let known = measured.periods.iter().filter(|group| estimate(group, metric).is_some());

@@ -27,7 +27,8 @@ pub(super) async fn start(
     if let Some(spec) = &spec {
         caller.models.check(&spec.model)?;
     }
-    let applied = lists::state(node.running()?, false, caller.timeout).await?;
+    let allow_stale = false;
+    let applied = lists::state(node.running()?, allow_stale, caller.timeout).await?;
     let (name, spec) = resolved_by(&applied.state, &name, spec.as_ref(), again)?;
     if known_run(&applied.state, &name, again).is_none() {
         plan_checks::check_addresses(node, caller.role, &applied.state, &name, &spec).await?;
@@ -50,7 +51,8 @@ pub(super) fn resolved_by(
     let spec = spec.ok_or_else(|| Status::invalid_argument("a rollout needs a plan"))?;
     let spec = spec_from_wire(spec).map_err(Status::invalid_argument)?;
     let (name, spec) = with_versions(state, name, &spec, again)?;
-    // The log compares the plan of a known rollout, whose versions may be deleted by now.
+    // The plan of an existing run is not checked again, because its versions may have been deleted. The Raft state
+    // machine compares it with the stored plan instead.
     if known_run(state, &name, again).is_none() {
         plan_checks::check(state, &name, &spec)?;
         plan_checks::check_new(state, &name, &spec)?;
@@ -58,7 +60,7 @@ pub(super) fn resolved_by(
     Ok((name, spec))
 }
 
-/// `None` if the request starts a new run.
+/// Returns the existing rollout that the request refers to, or `None` if the request starts a new run.
 fn known_run<'a>(state: &'a State, name: &RolloutName, again: bool) -> Option<&'a Arc<Rollout>> {
     state.rollouts.get(name.as_str()).filter(|known| !(again && known.is_over()))
 }
@@ -105,7 +107,8 @@ pub(super) async fn set_arms(
     caller: &Caller,
     request: SetRolloutArmsRequest,
 ) -> Result<AdminWrite, Status> {
-    let applied = lists::state(node.running()?, false, caller.timeout).await?;
+    let allow_stale = false;
+    let applied = lists::state(node.running()?, allow_stale, caller.timeout).await?;
     let rollout = applied.state.rollouts.get(&request.name).ok_or_else(|| unknown(&request.name))?;
     caller.models.check(rollout.spec.model.as_str())?;
     let model = applied.state.models.get(rollout.spec.model.as_str());

@@ -16,7 +16,7 @@ pub(super) enum InvalidPlan {
         value: String,
         allowed: String,
     },
-    /// The arm would get the rewards for responses of the stable version when it fails.
+    /// When an experiment's arm fails, the stable version would respond instead, but the arm would get the reward.
     #[error(
         "spec.retryOnStable: if an arm fails, the stable version serves the request, and the arm gets \
          that reward; add a gate for its own failures, such as `gates: [{{ errorRate: {{ max: 1% }} }}]`"

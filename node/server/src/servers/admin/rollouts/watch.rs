@@ -14,7 +14,7 @@ use crate::servers::auth_context::ModelPatterns;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// After this time without a response of the leader, only the state from the log is sent.
+/// If the leader sends no report within this time, the client gets only what this node knows from the Raft log.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn stream(

@@ -37,14 +37,14 @@ pub(super) async fn for_model(
     let request = ModelSampleRequest { model: target.model.clone(), ordinal: schema.ordinal.get() };
     let sample = sample(node, auth, request).await.unwrap_or_default();
     let server = server::document()?;
-    // The example of an image model is too much work for a thread that serves predictions.
+    // Serializing the example input of an image model takes too long for a thread that serves predictions.
     let document = tokio::task::spawn_blocking(move || {
         json_response(StatusCode::OK, &model::document(server, &target, &schema, sample))
     });
     document.await.map_err(|error| RestError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
-/// A sample may be real data, so a viewer gets placeholders.
+/// Fetches the model's example input. It may be real data, so its inputs are removed if the caller may not read them.
 async fn sample(
     node: Arc<Node>,
     auth: AuthContext,

@@ -1,5 +1,5 @@
-//! Reads the paths for rows of plain JSON. The routers cannot match a verb such as `:predict` after a name, so the
-//! table of endpoints and the handlers both find it with [`split_verb`].
+//! Parses the URL paths that take rows of plain JSON, such as `/v1/models/churn:predict`. The routers cannot match a
+//! verb after a name, so the table of endpoints and the handlers both find it with [`split_verb`].
 
 use percent_encoding::percent_decode_str;
 

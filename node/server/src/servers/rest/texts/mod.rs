@@ -29,7 +29,7 @@ use crate::servers::rest::response_format::ResponseFormat;
 use crate::servers::{Node, Peer};
 
 pub(super) type RestCaller = (Extension<AuthContext>, Extension<Peer>, Extension<RequestId>);
-/// Returns the request for a model, and the form of its response, from a body.
+/// Parses a body into an inference request and the format `F` of its response.
 type Read<F> = fn(&Node, &ModelPatterns, &[u8]) -> Result<(ModelInferRequest, F), RestError>;
 
 /// Runs the request that `read` parses from the body.
@@ -56,8 +56,9 @@ async fn answer<F: ResponseFormat>(
 fn metadata(node: &Node, models: &ModelPatterns, model: &str) -> Result<ModelMetadataResponse, RestError> {
     models.check(model).map_err(InferError::from)?;
     let inference = &node.running()?.inference;
-    let mut metadata = inference.model_metadata(model, "")?;
-    let schema = inference.request_schema(model, "")?;
+    let default_version = "";
+    let mut metadata = inference.model_metadata(model, default_version)?;
+    let schema = inference.request_schema(model, default_version)?;
     // The metadata lists lookup keys instead of the inputs that a feature store fills. If callers may override those
     // inputs, the texts go to the inputs directly.
     let main_fields = || schema.fields.iter().take(schema.main.field_count);

@@ -40,6 +40,7 @@ pub(super) fn without_lone_surrogates(json: &[u8]) -> Cow<'_, [u8]> {
     while let Some(offset) = json.get(at..).and_then(|rest| rest.iter().position(|byte| *byte == b'\\')) {
         at += offset;
         match code_unit(at) {
+            // A high surrogate followed by a low one is a valid pair, and is skipped.
             Some(0xd800..=0xdbff) if matches!(code_unit(at + ESCAPE_BYTES), Some(0xdc00..=0xdfff)) => {
                 at += ESCAPE_BYTES
             }
