@@ -1,5 +1,7 @@
-//! Tracks which decisions (routed prediction requests) of other nodes have a reward, so that this node can handle their
-//! feedback after those nodes are removed. The Raft log records these rewarded decisions as credits.
+//! Follows other nodes, so that this node can take over their feedback after they are removed.
+//!
+//! To follow a node is to copy its credits from the Raft log into this node's journal, as `Received` records. Credits
+//! say which decisions (routed prediction requests) have a reward. A record's `home` is the followed node.
 
 use std::collections::BTreeSet;
 
@@ -13,10 +15,10 @@ use super::records::Content;
 use super::reward_journal::RewardJournal;
 use super::segments::SegmentError;
 
-/// The nodes whose credits this node tracks, and how far it has read the Raft log.
+/// The nodes that this node follows, and how far it has copied their credits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FollowedNodes {
-    /// All credits before this log entry have been read.
+    /// All credits before this log entry have been copied.
     pub until: LogIndex,
     pub nodes: BTreeSet<NodeId>,
     /// Removed nodes that this one has taken over from.
@@ -33,7 +35,7 @@ impl<D: FileStore> RewardJournal<D> {
         self.journal_state.following()
     }
 
-    /// Takes in the next credits for a node's decisions, each with its log time.
+    /// Copies the next credits of a followed node into the journal, each with its log time.
     pub fn apply_credits(
         &mut self,
         node: NodeId,
@@ -55,12 +57,12 @@ impl<D: FileStore> RewardJournal<D> {
         }))
     }
 
-    /// Records that the credits of all tracked nodes have been read up to, but excluding, this log entry.
+    /// Records that the credits of all followed nodes have been copied up to, but excluding, this log entry.
     pub fn mark_read(&mut self, until: LogIndex) -> Result<(), SegmentError> {
         self.write(Content::ReceivedUntil(until.get()))
     }
 
-    /// Takes over from a removed node, after all its credits were read. According to the replicated state, no
+    /// Takes over from a removed node, after all its credits were copied. According to the replicated state, no
     /// decision after `newest` has been credited.
     pub fn take_over(
         &mut self,
@@ -69,6 +71,7 @@ impl<D: FileStore> RewardJournal<D> {
         now: LogTime,
     ) -> Result<(), SegmentError> {
         let newest = Some(newest.into());
+        // `Succeeded` means that this node has become the successor of `home`.
         self.write(Content::Succeeded(Takeover { home: node.get(), newest, since: now.as_micros() }))
     }
 }

@@ -1,12 +1,8 @@
 //! Messages between a node and the worker process of a job: JSON, one message a line. The process is always the
 //! same binary as the node.
 //!
-//! A run of a batch job has three steps. Planning divides the input into partitions, also called parts. Scoring writes
-//! the predictions of each partition as named chunks of output, called pieces. The commit makes all pieces visible. A
-//! stream job instead consumes a Kafka topic, and "has had offsets" once its consumer group has had a stored position.
-//!
-//! A detail is a named record that the Raft log stores with the job. A quotation is the part of an error message that
-//! repeats the user's data. A poison row is one that crashes the model.
+//! A run of a batch job has three steps. Planning divides the input into partitions, scoring writes the predictions
+//! of each partition, and the commit makes them all visible. A stream job instead consumes a Kafka topic.
 
 #![allow(clippy::disallowed_names, reason = "serde binds each field by its released name")]
 
@@ -56,9 +52,9 @@ pub struct JobsConfig {
 /// The input of a worker process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct WorkerRequest {
-    /// The job's `spec`. Its addresses contain the time of the run.
+    /// The job's `spec`. Placeholders in its addresses, as in `s3://lake/{date}/`, are filled in with the run's time.
     pub spec: Value,
-    /// The job's `to` with its placeholders, which match the folders of other dates.
+    /// The job's output address with its placeholders still in it. It is used to find the output of other dates.
     #[serde(default)]
     pub to_template: String,
     /// Id of the job. It is unique among all jobs that write to the same target.
@@ -78,20 +74,21 @@ pub struct WorkerRequest {
     pub config: JobsConfig,
     /// `None` unless the process scores rows for the inference log.
     pub log: Option<BatchLogSettings>,
-    /// `None` unless the job is a stream that has had offsets.
+    /// `None` unless the job is a stream for which Kafka has stored an offset at some time.
     #[serde(default)]
     pub begun: Option<StartedStream>,
     /// Whether a node of an earlier release may score or commit a part of a new plan.
     #[serde(default)]
     pub has_older_nodes: bool,
-    /// Whether all nodes follow the output types in a plan, and know the partitions of bad rows.
+    /// Whether every node's release supports two features: writing the column types that a plan specifies, and
+    /// storing the rows that could not be scored by partition.
     #[serde(default)]
     pub has_output_types: bool,
     pub task: WorkerTask,
 }
 
-/// The consumer group and the topic in which a stream has had offsets. If they are gone later, its start position
-/// does not apply again. Stored as a detail of the job.
+/// The consumer group and the topic for which Kafka has stored a stream's offsets. The Raft log keeps this with the
+/// job, so that the job's configured start position is not applied again if Kafka loses the offsets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartedStream {
     pub group: String,
@@ -113,7 +110,7 @@ pub enum WorkerTask {
         /// The names under which the output was written.
         pieces: Vec<String>,
         plan: Option<EncodedPlan>,
-        /// Whether the output is empty because a condition with the run's time has selected nothing.
+        /// Whether the output is empty because the input is filtered by the run's time, and no row has matched.
         has_selected_nothing: bool,
     },
     /// Scores the messages of a topic until the process is ended.
@@ -168,6 +165,7 @@ pub enum WorkerEvent {
         bad_rows: u64,
     },
     StreamProgress(StreamReport),
+    /// Kafka now has offsets for the stream. Later processes receive this as [`WorkerRequest::begun`].
     StreamBegun(StartedStream),
     /// The model is about to get the rows `from..to` of the partition.
     BatchStarted {
@@ -183,14 +181,15 @@ pub enum WorkerEvent {
 pub enum TaskOutput {
     Planned {
         plan: EncodedPlan,
+        /// Number of partitions.
         parts: u32,
         /// Number of rows; `None` if the files do not record it.
         rows: Option<u64>,
         /// Describes for users which columns feed which inputs.
         fed: String,
-        /// Whether the plan holds the destination.
+        /// Whether the plan records where the output is written.
         has_target: bool,
-        /// Empty if there is none.
+        /// A warning for the user; empty if there is none.
         warning: String,
     },
     Compared {
@@ -213,7 +212,7 @@ pub enum TaskOutput {
 }
 
 /// The reason why a [`WorkerTask`] has failed. The variant decides what happens next. The text enters the Raft
-/// log, so it is a description without a quotation.
+/// log, so it must not quote the user's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(rename_all = "camelCase")]
 pub enum WorkError {
@@ -223,7 +222,7 @@ pub enum WorkError {
     /// Every retry would fail in the same way, so the run fails.
     #[error("{0}")]
     Permanent(String),
-    /// The worker process died. A poison row may be the cause.
+    /// The worker process died. The cause may be a row that crashes the model.
     #[error("{0}")]
     Crashed(String),
 }

@@ -43,6 +43,7 @@ impl Adapter {
             declared.lookups.iter().flat_map(|lookup| &lookup.inputs).map(|input| &input.name),
         );
         let optional = contract.signature.inputs.iter().filter(|input| input.optional);
+        // `letters` drops case and punctuation, so that different spellings of a name match.
         let optional: HashSet<String> = optional.map(|input| letters(&input.name)).collect();
         let is_filled = |input: &&TensorSpec| {
             !input.optional
@@ -52,7 +53,9 @@ impl Adapter {
         };
         let has_lookup = looked_up.iter().any(|name| signature.knows_input(name));
         Self {
+            // A binding feeds the version's entire input from the request, so no part of it may come from a lookup.
             binding: if has_lookup { None } else { Binding::new(contract, signature, declared) },
+            // `by_column` lists each named column of a matrix as an input of its own.
             filled: signature.by_column().inputs.iter().filter(is_filled).cloned().collect(),
         }
     }
@@ -62,7 +65,8 @@ impl Adapter {
         self.binding.as_ref().filter(|binding| binding.service_name != binding.input.name)
     }
 
-    /// Whether the service's callers need not send this required input.
+    /// Whether the adapter supplies the version's required input `name`, so that callers need not send it. A renaming
+    /// supplies the version's only input, so `name` does not matter then.
     pub fn provides(&self, name: &str) -> bool {
         self.renaming().is_some() || self.filled.iter().any(|input| input.name == name)
     }
@@ -70,13 +74,16 @@ impl Adapter {
 
 impl Binding {
     fn new(contract: &Contract, signature: &Signature, declared: &DeclaredFields) -> Option<Self> {
-        let sent =
-            Vec::from_iter(contract.signature.inputs.iter().filter(|input| !declared.names(&input.name)));
+        let is_pass_through_or_lookup_key = |name: &str| declared.names(name);
+        let sent = Vec::from_iter(
+            contract.signature.inputs.iter().filter(|input| !is_pass_through_or_lookup_key(&input.name)),
+        );
+        // The named columns of a matrix count as one input here.
         let by_matrix = signature.by_matrix();
         let ([sent], [input]) = (&sent[..], &by_matrix.inputs[..]) else { return None };
         let fits = |(sent, own): (&i64, &i64)| sent == own || *sent < 0 || *own < 0;
         let is_bound = !sent.optional
-            && !declared.names(&input.name)
+            && !is_pass_through_or_lookup_key(&input.name)
             && sent.shape.len() == input.shape.len()
             && sent.shape.iter().zip(&input.shape).all(fits)
             && (sent.data_type == DataType::Bytes) == (input.data_type == DataType::Bytes);
@@ -188,7 +195,8 @@ impl RequestSchema {
         if request.inputs.iter().any(|sent| takes(&sent.name)) {
             return;
         }
-        // Values without a name were read as the main version's input.
+        // If the caller sent values without a name, the parser has named them after the main version's input. So look
+        // for that name as well as the service's.
         let names = [service_name.as_str(), self.bound_name(service_name)];
         if let Some(index) =
             names.iter().find_map(|name| request.inputs.iter().position(|sent| sent.name == *name))
@@ -244,6 +252,7 @@ fn push_missing(request: &mut ModelInferRequest, input: &TensorSpec, rows: usize
         return None;
     }
     let shape = column.shape_of_rows()?;
+    // `first_null_row` counts rows from 1, and is 0 if there is no such row.
     let has_null = column.first_null_row > 0;
     let contents = column.finish().ok()?;
     push_input(request, &input.name, contents.data_type, shape, contents.raw.into());
@@ -251,7 +260,8 @@ fn push_missing(request: &mut ModelInferRequest, input: &TensorSpec, rows: usize
     parameters.extend([positions_parameter(ABSENT_PARAMETER, &Vec::from_iter(0..rows))]);
     parameters.extend((!contents.missing.is_empty()).then(|| missing_parameter(&contents.missing)));
     if has_null {
-        parameters.insert(NULL_PARAMETER.to_owned(), ParameterChoice::Uint64Param(1).into());
+        let first_null_row = 1;
+        parameters.insert(NULL_PARAMETER.to_owned(), ParameterChoice::Uint64Param(first_null_row).into());
     }
     Some(())
 }

@@ -51,21 +51,22 @@ impl DeltaSink {
         folder: Folder,
         is_new: bool,
         target: &SinkTarget,
-        rows: SchemaRef,
+        row_schema: SchemaRef,
     ) -> Result<Self, RowsError> {
         let table = writable(&folder, target).await?;
         let table_schema = table.as_ref().and_then(schema_of).unwrap_or_else(|| Arc::new(Schema::empty()));
-        let binding = PartitionBinding::for_table(target.partition(), &rows, &table_schema);
-        let (own, delta_columns) = own_columns(&folder, &binding.schema_with_columns())?;
+        let binding = PartitionBinding::for_table(target.partition(), &row_schema, &table_schema);
+        let (output_schema, delta_columns) = new_table_columns(&folder, &binding.schema_with_columns())?;
         let storage_error = |error: DeltaTableError| RowsError::storage(&folder.name, error);
-        let incompatible = |reason: String| other_columns(&folder.name, reason);
+        let incompatible = |reason: String| column_mismatch(&folder.name, reason);
         let snapshot = table.as_ref().map(DeltaTable::snapshot).transpose().map_err(storage_error)?;
         let partition_by =
             snapshot.map_or(&target.partition_by[..], |it| it.metadata().partition_columns()).to_vec();
         let (writer, indexes, columns) = match (
             table.as_ref().zip(snapshot),
-            indexes_of(&folder.name, &table_schema, &own),
+            indexes_of(&folder.name, &table_schema, &output_schema),
         ) {
+            // The table exists, and the output fits its columns.
             (Some((table, snapshot)), Ok(indexes)) => {
                 let columns = snapshot.schema().fields().cloned().collect();
                 (RecordBatchWriter::for_table(table).map_err(storage_error)?, indexes, columns)
@@ -83,30 +84,33 @@ impl DeltaSink {
                     }
                     snapshot?.schema().field(field.name()).cloned()
                 };
-                let is_there = |name: &&String| {
-                    own.fields()
+                let can_partition_by = |name: &&String| {
+                    output_schema
+                        .fields()
                         .find(name)
                         .is_some_and(|(_, it)| table.is_none() || existing_column(it).is_some())
                 };
-                if let Some(name) = partition_by.iter().find(|name| !is_there(name)) {
+                if let Some(name) = partition_by.iter().find(|name| !can_partition_by(name)) {
                     return Err(incompatible(format!(
                         "the table is partitioned by '{name}', and the output has no such column of its type; keep it, or name a partition in the address"
                     )));
                 }
                 let columns = Vec::from_iter(
-                    own.fields()
+                    output_schema
+                        .fields()
                         .iter()
                         .zip(delta_columns)
                         .map(|(field, new_column)| existing_column(field).unwrap_or(new_column)),
                 );
-                let all =
+                let delta_schema =
                     StructType::try_new(columns.clone()).map_err(|error| incompatible(error.to_string()))?;
-                if snapshot
-                    .is_some_and(|it| PROTOCOL.check_can_write_timestamp_ntz(it.snapshot(), &all).is_err())
-                {
+                if snapshot.is_some_and(|it| {
+                    PROTOCOL.check_can_write_timestamp_ntz(it.snapshot(), &delta_schema).is_err()
+                }) {
                     return Err(incompatible("a time without a zone needs a newer protocol than the table has; CAST it in --query, or write elsewhere".to_owned()));
                 }
-                let schema = if table.is_some() { Arc::new((&all).try_into_arrow()?) } else { own };
+                let schema =
+                    if table.is_some() { Arc::new((&delta_schema).try_into_arrow()?) } else { output_schema };
                 let writer =
                     RecordBatchWriter::try_new(&folder.url, schema, Some(partition_by.clone()), None);
                 (writer.map_err(storage_error)?, (0..columns.len()).collect(), columns)
@@ -166,7 +170,7 @@ pub(super) fn accepts(values: &DataType, column: &DataType) -> bool {
 }
 
 /// The columns that a new table would have for these rows, in Arrow's form and in Delta's.
-fn own_columns(folder: &Folder, rows: &Schema) -> Result<(SchemaRef, Vec<StructField>), RowsError> {
+fn new_table_columns(folder: &Folder, rows: &Schema) -> Result<(SchemaRef, Vec<StructField>), RowsError> {
     let fields =
         rows.fields().iter().map(|field| (**field).clone().with_data_type(storable(field.data_type())));
     let schema = normalize_for_delta(&Arc::new(Schema::new(fields.collect::<Vec<_>>())));
@@ -198,14 +202,16 @@ pub(super) async fn open(folder: &Folder) -> Result<Option<DeltaTable>, RowsErro
 pub(super) async fn writable(folder: &Folder, target: &SinkTarget) -> Result<Option<DeltaTable>, RowsError> {
     let Some(table) = open(folder).await? else { return Ok(None) };
     let snapshot = table.snapshot().map_err(|error| RowsError::storage(&folder.name, error))?;
-    let removed = Action::Remove(Remove { data_change: true, ..Remove::default() });
-    let actions = if target.existing == Some(IfExists::Replace) { vec![removed] } else { Vec::new() };
+    // Ask whether the table would accept a commit like ours, without making one. Replacing rows removes files, so a
+    // dummy removal reveals an append-only table before any row is written.
+    let dummy_removal = Action::Remove(Remove { data_change: true, ..Remove::default() });
+    let actions = if target.existing == Some(IfExists::Replace) { vec![dummy_removal] } else { Vec::new() };
     let operation = DeltaOperation::Write { mode: SaveMode::Append, partition_by: None, predicate: None };
     PROTOCOL
         .can_commit(&WritableSnapshot::new(snapshot.snapshot()), &actions, &operation)
         .map_err(|error| RowsError::file(&folder.name, unwritable(&error)))?;
     if let Some(feature) = unsupported_in_use(snapshot.metadata()) {
-        return Err(RowsError::file(&folder.name, cannot_keep(feature)));
+        return Err(RowsError::file(&folder.name, unsupported_features_message(feature)));
     }
     let problem = partition_problem(
         &snapshot.snapshot().arrow_schema(),
@@ -215,6 +221,7 @@ pub(super) async fn writable(folder: &Folder, target: &SinkTarget) -> Result<Opt
     problem.map_or(Ok(Some(table)), |reason| Err(RowsError::file(&folder.name, reason)))
 }
 
+/// Explains why the target conflicts with a table that is partitioned by `columns`; `None` if it does not.
 fn partition_problem(table: &Schema, columns: &[String], target: &SinkTarget) -> Option<String> {
     let has = if columns.is_empty() {
         "has no partitions".to_owned()
@@ -229,6 +236,7 @@ fn partition_problem(table: &Schema, columns: &[String], target: &SinkTarget) ->
             "the table {has}, which a node of an earlier release would drop; upgrade all nodes first"
         ));
     }
+    // Each `name=value` in the address must name a different partition column, and have a value of that column's type.
     let problem = |(index, (name, value)): (usize, &PartitionValue)| match table.field_with_name(name) {
         _ if target.partition().columns().take(index).any(|earlier| earlier == name) => {
             Some(format!("the address names '{name}' twice"))
@@ -278,7 +286,7 @@ pub(super) fn require_free(
     Err(RowsError::file(&folder.name, format!("the {what} already exists")))
 }
 
-fn cannot_keep(features: &str) -> String {
+fn unsupported_features_message(features: &str) -> String {
     format!(
         "Delta tables with {features} cannot be written to; write to a folder of Parquet files, and load them with the tool that made the table"
     )
@@ -289,7 +297,7 @@ fn unwritable(error: &TransactionError) -> Reason {
         TransactionError::UnsupportedTableFeatures(features) => {
             let mut names: Vec<String> = features.iter().map(ToString::to_string).collect();
             names.sort();
-            cannot_keep(&names.join(", ")).into()
+            unsupported_features_message(&names.join(", ")).into()
         }
         TransactionError::DeltaTableAppendOnly => {
             "the table keeps its rows (delta.appendOnly); --write append adds to them".into()
@@ -318,10 +326,14 @@ fn indexes_of(path: &str, table: &Schema, rows: &Schema) -> Result<Vec<usize>, R
             ))
         }
     };
-    table.fields().iter().map(|column| index(column).map_err(|reason| other_columns(path, reason))).collect()
+    table
+        .fields()
+        .iter()
+        .map(|column| index(column).map_err(|reason| column_mismatch(path, reason)))
+        .collect()
 }
 
-fn other_columns(path: &str, reason: String) -> RowsError {
+fn column_mismatch(path: &str, reason: String) -> RowsError {
     RowsError::file(path, Reason::quoting("the Delta table has other columns than the output", reason))
 }
 

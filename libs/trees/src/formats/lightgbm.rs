@@ -96,34 +96,42 @@ pub fn read_lightgbm(bytes: &[u8]) -> Result<Booster, TreeError> {
     if header.0.contains_key("average_output") {
         factor /= (trees / outputs) as f64;
     }
-    let scores = (0..outputs).map(|sum| Score { base: 0.0, sum, factor }).collect();
+    // Each output has its own sum of leaf values, and `sum` is the index of that sum.
+    let scores = (0..outputs).map(|output| Score { base: 0.0, sum: output, factor }).collect();
     let Forest { roots, splits, weights, .. } = forest;
     let line = |start: &str| trailer.lines().rev().find_map(|line| line.strip_prefix(start));
     // The file does not say which feature each list of pandas categories belongs to, so that has to be inferred.
-    let lists = line(PANDAS_LINE).map_or_else(|| Ok(Vec::new()), pandas_lists)?;
+    let category_lists = line(PANDAS_LINE).map_or_else(|| Ok(Vec::new()), pandas_lists)?;
+    // For each feature, the values seen in training: a range such as `[0:9.5]`, or category codes such as `0:2:1`.
     let infos: Vec<&str> = header.text("feature_infos").split(' ').take(feature_count).collect();
     let coded_features = categorical_features(line("[categorical_feature: ").unwrap_or_default(), &infos);
-    let pairs = likely_pairs(&coded_features, &lists, &infos);
-    let is_certain = pairs.as_ref().is_some_and(|pairs| !has_ambiguous_match(pairs, &infos));
-    let categories = pairs.unwrap_or_default();
-    // The pandas line is optional and comes last. A file without it counts as truncated if it ends within that line's
-    // key, or if it also lacks the parameters. Releases since 2.2 write those, unless they loaded an older file.
+    let lists_by_feature = likely_pairs(&coded_features, &category_lists, &infos);
+    let is_pairing_certain =
+        lists_by_feature.as_ref().is_some_and(|pairs| !has_ambiguous_match(pairs, &infos));
+    let categories = lists_by_feature.unwrap_or_default();
+    // The pandas line is optional and comes last. Its absence alone does not show that the file is truncated.
     let last_line = trailer.rsplit('\n').next().unwrap_or_default();
-    let is_truncated = line(PANDAS_LINE).is_none()
-        && (!has_parameters && header.text("version") != "v2"
-            || !last_line.is_empty() && PANDAS_LINE.starts_with(last_line));
+    let ends_within_pandas_key = !last_line.is_empty() && PANDAS_LINE.starts_with(last_line);
+    // Releases since 2.2 write the parameters, unless they loaded an older file.
+    let lacks_expected_parameters = !has_parameters && header.text("version") != "v2";
+    let is_truncated = line(PANDAS_LINE).is_none() && (lacks_expected_parameters || ends_within_pandas_key);
     Ok(Booster {
         ensemble: Ensemble::new(roots, splits, weights.len(), weights, scores, link)?,
         feature_count,
         feature_names: Some(names).filter(|names| names[0] != "Column_0"),
-        coded_features: if is_certain && !lists.is_empty() { Vec::new() } else { coded_features },
+        coded_features: if is_pairing_certain && !category_lists.is_empty() {
+            Vec::new()
+        } else {
+            coded_features
+        },
         categories,
-        unpaired_categories: if is_certain { Vec::new() } else { lists },
+        unpaired_categories: if is_pairing_certain { Vec::new() } else { category_lists },
         predicts_best_class: false,
         is_classifier: false,
         labels: None,
         sorts_scores: false,
         missing: None,
+        // Tells the user why the predictions differ from those of an earlier release of Starling.
         correction: has_linked_leaves.then_some("it no longer applies the link function to its forest twice"),
         mismatch_reason: is_truncated.then(|| invalid(TRUNCATED)),
         warning: None,
@@ -179,16 +187,16 @@ fn categorical_features(parameter: &str, infos: &[&str]) -> Vec<usize> {
 /// `None` if there are lists, and their number or their codes do not match the features.
 fn likely_pairs(
     features: &[usize],
-    lists: &[CategoryValues],
+    category_lists: &[CategoryValues],
     infos: &[&str],
 ) -> Option<Vec<(usize, CategoryValues)>> {
     let has_codes_of = |(feature, list): (&usize, &CategoryValues)| {
         let is_code = |code: &str| code.parse::<i64>().is_ok_and(|code| code < list.count() as i64);
         infos[*feature] == "none" || infos[*feature].split(':').all(is_code)
     };
-    let fits =
-        lists.is_empty() || features.len() == lists.len() && features.iter().zip(lists).all(has_codes_of);
-    fits.then(|| features.iter().copied().zip(lists.iter().cloned()).collect())
+    let fits = category_lists.is_empty()
+        || features.len() == category_lists.len() && features.iter().zip(category_lists).all(has_codes_of);
+    fits.then(|| features.iter().copied().zip(category_lists.iter().cloned()).collect())
 }
 
 /// Whether a list of integer categories could also belong to a numeric feature, whose range equals that of the
