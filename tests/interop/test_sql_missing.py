@@ -180,6 +180,9 @@ class MissingNumbers(unittest.TestCase):
             "SELECT n, max(r) OVER (PARTITION BY k), count(*) OVER (PARTITION BY k) FROM ratios ORDER BY n",
             "SELECT n, min(r) OVER (ORDER BY n ROWS 3 PRECEDING) FROM ratios ORDER BY n",
             "SELECT DISTINCT ON (k) k, n FROM ratios ORDER BY k, r DESC, n",
+            "SELECT n, array_sort([r, 1, 2])[1], list_max([r, 1]) FROM ratios ORDER BY n",
+            "SELECT n FROM ratios ORDER BY [k, r], n",
+            "SELECT quantile_cont(r, 0.4) FROM ratios",
         ]
         ratios = "SELECT {n} AS n, {k} AS k, {m2} AS m2, RATIO AS r FROM {t} WHERE {k} >= 0 AND {m2} >= 0"
         # The processor chooses the sign of a NaN, so both signs are tried.
@@ -205,6 +208,14 @@ class MissingNumbers(unittest.TestCase):
                     flags = ["--from", table, "--query", sql.format(t="input"), "--to", "-", "--format", "csv"]
                     scored = pd.read_csv(io.StringIO(first.run("run", model, *flags)))
                     np.testing.assert_array_equal(scored.echo, in_duckdb(sql, rows).ravel())
+
+    def test_a_group_of_infinities_has_no_finite_minimum_or_maximum(self):
+        model = """<ir_version: 8, opset_import: ["": 17]> g (float[N] a) => (float[N] y) { y = Mul(a, a) }"""
+        first.serve("squares", "v1", onnx.parser.parse_model(model).SerializeToString())
+        first.apply("Model", "squares", {"capture": {}})
+        first.infer("squares", {"inputs": [tensor("a", "FP32", [2, 1e30])]})
+        found = query("SELECT min({y}), max(-{y}) FROM {t} GROUP BY {a} ORDER BY 1", "squares")
+        self.assertEqual(found.to_numpy(float).tolist(), [[4, -4], [np.inf, -np.inf]])
 
     def test_replays_filter_by_null_and_send_nan(self):
         chosen = sent[sent.k > 1]

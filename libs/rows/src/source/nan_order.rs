@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, AsArray};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, make_array};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float64Type};
 use datafusion::common::DFSchema;
@@ -22,6 +22,8 @@ use super::sql_rewrite::rewrite_expressions;
 
 /// The name of the function that turns a NaN from the inference log into NULL.
 pub(crate) const NAN_AS_NULL: &str = "nan_as_null";
+const SORTING_FUNCTIONS: &[&str] =
+    &["min", "max", "median", "percentile_cont", "least", "greatest", "array_sort", "array_min", "array_max"];
 
 pub(super) fn rewrite_rows(rows: DataFrame) -> Result<DataFrame> {
     let (session, plan) = rows.into_parts();
@@ -56,10 +58,11 @@ fn rewrite(expr: Expr, schema: &DFSchema, is_sort_key: bool) -> Result<Transform
             return Ok(Transformed::no(expr));
         }
         let mut wrapped = expr.map_children(|operand| wrap(operand, schema))?;
-        if wrapped.transformed
-            && let Expr::AggregateFunction(call) = &mut wrapped.data
+        if let Expr::AggregateFunction(call) = &mut wrapped.data
             && matches!(call.func.name(), "min" | "max")
+            && call.params.args.iter().any(|argument| has_floats(argument, schema))
         {
+            wrapped.transformed = true;
             call.func = Arc::new(AggregateUDF::from(MinOrMax(Arc::clone(&call.func))));
         }
         Ok(wrapped)
@@ -68,7 +71,7 @@ fn rewrite(expr: Expr, schema: &DFSchema, is_sort_key: bool) -> Result<Transform
 }
 
 fn sorts_operands(expr: &Expr) -> bool {
-    let sorts = |name: &str| matches!(name, "min" | "max" | "median" | "least" | "greatest");
+    let sorts = |name: &str| SORTING_FUNCTIONS.contains(&name);
     match expr {
         Expr::ScalarFunction(call) => sorts(call.name()),
         Expr::AggregateFunction(call) => sorts(call.func.name()) || !call.params.order_by.is_empty(),
@@ -82,11 +85,24 @@ fn wrap(expr: Expr, schema: &DFSchema) -> Result<Transformed<Expr>> {
     if matches!(expr, Expr::Alias(_)) {
         return expr.map_children(|named| wrap(named, schema));
     }
-    if is_never_nan(&expr) || !expr.get_type(schema).is_ok_and(|data_type| data_type.is_floating()) {
+    if is_never_nan(&expr) || !has_floats(&expr, schema) {
         return Ok(Transformed::no(expr));
     }
     let function = ScalarUDF::from(PositiveNan(Signature::any(1, Volatility::Immutable)));
     Ok(Transformed::yes(function.call(vec![expr])))
+}
+
+fn has_floats(expr: &Expr, schema: &DFSchema) -> bool {
+    expr.get_type(schema).is_ok_and(|data_type| is_float_or_list_of_floats(&data_type))
+}
+
+fn is_float_or_list_of_floats(data_type: &DataType) -> bool {
+    match data_type {
+        DataType::List(item) | DataType::LargeList(item) | DataType::FixedSizeList(item, _) => {
+            is_float_or_list_of_floats(item.data_type())
+        }
+        other => other.is_floating(),
+    }
 }
 
 fn is_never_nan(expr: &Expr) -> bool {
@@ -123,18 +139,28 @@ impl ScalarUDFImpl for PositiveNan {
 
     fn invoke_with_args(&self, arguments: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let column = arguments.args[0].to_array(arguments.number_rows)?;
-        // Type coercion runs after the rewrite, and may have changed the type.
-        if !column.data_type().is_floating() {
-            return Ok(ColumnarValue::Array(column));
-        }
-        let numbers = cast(&column, &DataType::Float64)?;
-        let with_positive_nan = |number: f64| if number.is_nan() { f64::NAN.abs() } else { number };
-        let numbers = numbers.as_primitive::<Float64Type>().unary::<_, Float64Type>(with_positive_nan);
-        Ok(ColumnarValue::Array(cast(&numbers, column.data_type())?))
+        with_positive_nans(column).map(ColumnarValue::Array)
     }
 }
 
-/// DataFusion's `min` or `max` without its fast path for `GROUP BY`, which forgets the rows before a NaN.
+fn with_positive_nans(column: ArrayRef) -> Result<ArrayRef> {
+    // Type coercion runs after the rewrite, and may have changed the type.
+    if !is_float_or_list_of_floats(column.data_type()) {
+        return Ok(column);
+    }
+    let data = column.to_data();
+    if let [items] = data.child_data() {
+        let items = with_positive_nans(make_array(items.clone()))?;
+        return Ok(make_array(data.into_builder().child_data(vec![items.to_data()]).build()?));
+    }
+    let numbers = cast(&column, &DataType::Float64)?;
+    let with_positive_nan = |number: f64| if number.is_nan() { f64::NAN.abs() } else { number };
+    let numbers = numbers.as_primitive::<Float64Type>().unary::<_, Float64Type>(with_positive_nan);
+    Ok(cast(&numbers, column.data_type())?)
+}
+
+/// DataFusion's `min` or `max` without its fast path for `GROUP BY`. That path forgets the rows before a NaN, and
+/// returns a finite number for a group that has only infinities.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct MinOrMax(Arc<AggregateUDF>);
 
