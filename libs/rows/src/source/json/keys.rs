@@ -4,7 +4,7 @@
 //! have new keys, and [`KeyPaths::check`] reports keys that still have no column when the rows are read.
 //! A key is identified by its path: `{"a": [{"b": 1}]}` has the paths `\0a` and `\0a\0b`.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io::{self, BufRead, BufReader, Read};
 
 use datafusion::arrow::datatypes::DataType;
@@ -15,6 +15,8 @@ use crate::source::text::opened::ByteSource;
 
 /// Limits the key paths that are tracked, because objects that use identifiers as keys have any number of them.
 const PATHS_MAX: usize = 10_000;
+/// Further paths are checked each time that they occur, so their length is limited.
+const UNTRACKED_PATH_BYTES_MAX: usize = 1_024;
 /// Maximum size of all lines that [`find_late`] collects.
 const EXAMPLE_BYTES_MAX: usize = 16 << 20;
 /// Up to this size, it also collects lines that only repeat the newest key, which help to infer that key's type.
@@ -34,8 +36,8 @@ pub(in crate::source) struct KeyPaths {
 }
 
 impl KeyPaths {
-    /// Calls `on_new` with each path that no earlier line had.
-    fn add(&mut self, line: &[u8], mut on_new: impl FnMut(&[u8])) {
+    /// Calls `on_new` with each path that is not known yet, and with whether there was room to track it.
+    fn add(&mut self, line: &[u8], mut on_new: impl FnMut(&[u8], bool)) {
         let mut index = 0;
         let mut key_index = 0;
         self.path.clear();
@@ -56,12 +58,8 @@ impl KeyPaths {
                     self.path.truncate(*parent);
                     self.path.push(SEPARATOR);
                     self.path.extend_from_slice(key);
-                    if self.previous.get(key_index) != Some(&self.path) && self.known.len() < PATHS_MAX {
-                        if self.known.insert(self.path.clone()) {
-                            on_new(&self.path);
-                        }
-                        self.previous.truncate(key_index);
-                        self.previous.push(self.path.clone());
+                    if self.previous.get(key_index) != Some(&self.path) {
+                        self.add_current_path(key_index, &mut on_new);
                     }
                     key_index += 1;
                 }
@@ -70,38 +68,68 @@ impl KeyPaths {
         }
     }
 
+    fn add_current_path(&mut self, key_index: usize, on_new: &mut impl FnMut(&[u8], bool)) {
+        if self.known.len() < PATHS_MAX {
+            if self.known.insert(self.path.clone()) {
+                on_new(&self.path, true);
+            }
+            self.previous.truncate(key_index);
+            self.previous.push(self.path.clone());
+        } else if self.path.len() <= UNTRACKED_PATH_BYTES_MAX && !self.known.contains(&self.path) {
+            on_new(&self.path, false);
+        }
+    }
+
     /// Calls `on_key_without_column` with the name of each new key that has no column.
     pub(in crate::source) fn check(
         &mut self,
         line: &[u8],
-        columns: &[TextColumn],
+        columns: &ColumnKeys,
         mut on_key_without_column: impl FnMut(String),
     ) {
-        self.add(line, |path| {
+        self.add(line, |path, _| {
             let decoded =
                 |key: &[u8]| serde_json::from_slice(&[b"\"", key, b"\""].concat()).unwrap_or_default();
             let keys: Vec<String> = path.split(|byte| *byte == SEPARATOR).skip(1).map(decoded).collect();
-            let Some((first, rest)) = keys.split_first() else { return };
-            let is_kept = match columns.iter().find(|column| column.name == *first) {
-                Some(column) => column.nested.as_ref().is_none_or(|nested| has_field(nested, rest)),
-                // If an object has no column, its own key is reported, but not the keys within it.
-                None => !rest.is_empty(),
-            };
-            if !is_kept {
+            if columns.lacks(&keys) {
                 on_key_without_column(keys.join("."));
             }
         });
     }
 }
 
-/// False only if the last of `keys` is missing from its object's type. A missing parent is reported by its own path.
-fn has_field(data_type: &DataType, keys: &[String]) -> bool {
-    match (data_type, keys) {
-        (DataType::List(item), _) => has_field(item.data_type(), keys),
-        (DataType::Struct(fields), [first, rest @ ..]) => {
-            fields.find(first).map_or(!rest.is_empty(), |(_, field)| has_field(field.data_type(), rest))
+/// The keys that have a column or a nested field, by the path of their object.
+pub(in crate::source) struct ColumnKeys(HashMap<Vec<String>, HashSet<String>>);
+
+impl ColumnKeys {
+    pub(in crate::source) fn new(columns: &[TextColumn]) -> Self {
+        let names = columns.iter().map(|column| column.name.clone()).collect();
+        let mut keys = Self(HashMap::from([(Vec::new(), names)]));
+        for column in columns {
+            if let Some(nested) = &column.nested {
+                keys.add(vec![column.name.clone()], nested);
+            }
         }
-        _ => true,
+        keys
+    }
+
+    fn add(&mut self, path: Vec<String>, data_type: &DataType) {
+        match data_type {
+            DataType::List(item) => self.add(path, item.data_type()),
+            DataType::Struct(fields) => {
+                for field in fields {
+                    self.add(path.iter().chain([field.name()]).cloned().collect(), field.data_type());
+                }
+                self.0.insert(path, fields.iter().map(|field| field.name().clone()).collect());
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether the last key is missing from its object. A missing object is reported by its own path.
+    fn lacks(&self, path: &[String]) -> bool {
+        path.split_last()
+            .is_some_and(|(key, object)| self.0.get(object).is_some_and(|keys| !keys.contains(key)))
     }
 }
 
@@ -140,9 +168,9 @@ pub(in crate::source) fn find_late(
     while lines.len() < EXAMPLE_BYTES_MAX && reader.read_until(b'\n', &mut line)? > 0 {
         read += line.len();
         let mut is_new = false;
-        paths.add(&line, |path| {
-            is_new = read > sample_bytes;
-            if is_new {
+        paths.add(&line, |path, is_tracked| {
+            if is_tracked && read > sample_bytes {
+                is_new = true;
                 newest_key = path.rsplit(|byte| *byte == SEPARATOR).next().unwrap_or_default().to_vec();
             }
         });
@@ -182,12 +210,24 @@ mod tests {
 
     #[test]
     fn keys_without_a_column_are_named_once() {
-        let columns = columns(SAMPLE.as_bytes()).unwrap();
+        let columns = ColumnKeys::new(&columns(SAMPLE.as_bytes()).unwrap());
         let mut paths = KeyPaths::default();
         let mut lost = Vec::new();
         for line in [SAMPLE, LATE, SAMPLE, LATE] {
             paths.check(line.as_bytes(), &columns, |key| lost.push(key));
         }
         assert_eq!(lost, ["items.b", "café"]);
+    }
+
+    #[test]
+    fn a_late_key_is_named_after_any_number_of_other_keys() {
+        let columns = ColumnKeys::new(&columns(SAMPLE.as_bytes()).unwrap());
+        let mut paths = KeyPaths::default();
+        let mut lost = Vec::new();
+        let lines = (0..=PATHS_MAX).map(|id| format!(r#"{{"by_id": {{"{id}": 1}}}}"#));
+        for line in lines.chain([LATE.to_owned()]) {
+            paths.check(line.as_bytes(), &columns, |key| lost.push(key));
+        }
+        assert_eq!(lost, ["by_id", "items.b", "café"]);
     }
 }

@@ -40,7 +40,7 @@ use crate::source::csv::{
 use crate::source::files::InputFile;
 use crate::source::json;
 use crate::source::json::absent_keys::AbsentCells;
-use crate::source::json::keys::{self, KeyPaths, LateKeys};
+use crate::source::json::keys::{self, ColumnKeys, KeyPaths, LateKeys};
 use crate::source::json::reader::{LineObserver, NdjsonReader};
 use crate::source::parquet::table::TableSummary;
 use crate::source::partition::PartitionColumn;
@@ -510,9 +510,10 @@ impl Scan {
         let inner = &*self.inner;
         let needed_keys = &*self.needed_keys;
         let mut paths = KeyPaths::default();
+        let column_keys = ColumnKeys::new(&inner.columns);
         let check_keys: LineObserver<'_> = Box::new(move |line| {
             let mut lost = Vec::new();
-            paths.check(line, &inner.columns, |key| lost.push(key));
+            paths.check(line, &column_keys, |key| lost.push(key));
             for key in lost {
                 needed_keys.check_lost(&key)?;
                 inner.quarantine.passed().lost_key(key);
