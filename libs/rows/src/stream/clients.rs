@@ -380,6 +380,11 @@ fn uses_system_roots(properties: &BTreeMap<String, String>, is_set: impl Fn(&str
         && !["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| is_set(name))
 }
 
+/// Kafka's client takes a name such as `^payments-.*` as a pattern for all topics that match.
+pub(super) fn is_pattern(topic: &str) -> bool {
+    topic.starts_with('^')
+}
+
 pub(super) fn partitions(
     reader: &KafkaConsumer,
     topic: &str,

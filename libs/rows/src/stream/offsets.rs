@@ -11,7 +11,7 @@ use rdkafka::{Offset, TopicPartitionList};
 
 use super::Start;
 use super::clients::{
-    BROKER_TIMEOUT, KafkaConsumer, POLL_TIMEOUT, describe_error, partitions, partitions_of,
+    BROKER_TIMEOUT, KafkaConsumer, POLL_TIMEOUT, describe_error, is_pattern, partitions, partitions_of,
 };
 use super::watchdog::ClientWatchdog;
 
@@ -59,9 +59,8 @@ pub(super) fn positions(
 /// Whether the group has no offset in the topic. Returns false if the offsets cannot be read: the caller has just
 /// reached the brokers, so the likely cause is that another member is committing offsets.
 pub(super) fn group_has_no_offsets(reader: &KafkaConsumer, topic: &str) -> bool {
-    // A name such as `^payments-.*` is a pattern, for which the partitions of all topics are listed.
-    let partitions =
-        partitions_of(reader, Some(topic).filter(|name| !name.starts_with('^')), COMMITTED_TIMEOUT);
+    // For a pattern, the partitions of all topics are listed.
+    let partitions = partitions_of(reader, Some(topic).filter(|name| !is_pattern(name)), COMMITTED_TIMEOUT);
     partitions
         .and_then(|all| committed(reader, all, COMMITTED_TIMEOUT))
         .is_ok_and(|offsets| !has_any_offset(&offsets))

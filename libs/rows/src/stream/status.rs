@@ -9,7 +9,7 @@ use rdkafka::consumer::Consumer;
 use rdkafka::error::KafkaError;
 use rdkafka::{Offset, TopicPartitionList};
 
-use super::clients::{KafkaConsumer, Setup, partitions};
+use super::clients::{KafkaConsumer, Setup, is_pattern, partitions};
 use super::retention::Retention;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,10 +96,16 @@ impl StatusThread {
 }
 
 /// Counts the unread messages in all partitions of `positions`. Fails if the topic does not exist.
-fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) -> Result<u64, KafkaError> {
+pub(super) fn lag(
+    observer: &KafkaConsumer,
+    topic: &str,
+    positions: &TopicPartitionList,
+) -> Result<u64, KafkaError> {
     // Polling renews a token, and discards the errors that the client recovers from.
     while observer.poll(Duration::ZERO).is_some() {}
-    partitions(observer, topic, CHECK_TIMEOUT)?;
+    if !is_pattern(topic) {
+        partitions(observer, topic, CHECK_TIMEOUT)?;
+    }
     if positions.count() == 0 {
         return Ok(0);
     }
@@ -120,7 +126,7 @@ fn lag(observer: &KafkaConsumer, topic: &str, positions: &TopicPartitionList) ->
     let begins = fetch_offsets(Offset::Beginning)?;
     let lag_at = |position: &rdkafka::topic_partition_list::TopicPartitionListElem<'_>| {
         let find = |list: &TopicPartitionList| {
-            list.find_partition(topic, position.partition()).map(|it| it.offset())
+            list.find_partition(position.topic(), position.partition()).map(|it| it.offset())
         };
         match (find(&begins), find(&ends)) {
             (Some(Offset::Offset(begin)), Some(Offset::Offset(end))) => {

@@ -115,3 +115,14 @@ fn a_reader_that_waits_for_offsets_can_be_closed() {
     let positions = Vec::from_iter(positions.elements().iter().map(|one| one.offset()));
     assert_eq!(positions, [Offset::Offset(2), Offset::Beginning]);
 }
+
+#[test]
+fn a_pattern_has_the_lag_of_its_topics() {
+    let (brokers, stream) = started_stream();
+    let setup = Setup::new(&stream, false).unwrap();
+    let observer = setup.observer(&brokers.bootstrap_servers(), "scoring").unwrap();
+    let assigned = clients::partitions(&observer, "rows", BROKER_TIMEOUT).unwrap();
+    for name in ["rows", "^ro.*"] {
+        assert_eq!(status::lag(&observer, name, &assigned), Ok(4), "{name}");
+    }
+}

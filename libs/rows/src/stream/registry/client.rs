@@ -21,6 +21,7 @@ use url::Url;
 use super::frame::SchemaId;
 use super::settings::{Bearer, RegistrySettings, SubjectNames};
 use crate::RowsError;
+use crate::stream::clients::is_pattern;
 use crate::stream::properties::redacted;
 
 /// Longest wait for a response.
@@ -259,8 +260,8 @@ impl RegistryClient {
             builder = builder.identity(reqwest::Identity::from_pem(&text).map_err(|error| invalid(&error))?);
         }
         let http = builder.build().map_err(|error| RowsError::Refused(innermost(&error)))?;
-        // A name that begins with `^` is a pattern for several topics, so it has no single subject.
-        let is_known = settings.subject_names == SubjectNames::Topic && !from.starts_with('^');
+        // A pattern for several topics has no single subject.
+        let is_known = settings.subject_names == SubjectNames::Topic && !is_pattern(from);
         let input_subject = is_known.then(|| format!("{from}-value"));
         Ok(Self { http, settings, input_subject, token: RefCell::default() })
     }
