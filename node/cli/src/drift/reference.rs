@@ -42,6 +42,8 @@ use crate::{CliError, output};
 
 /// A wide table gets fewer bins for each column, down to this number, so that its summary fits into a resource.
 const BINS_MIN: usize = 4;
+/// Earlier nodes do not report which inputs a model never reads.
+const UNREAD_INPUTS_SINCE: FeatureLevel = FeatureLevel::new(19);
 /// Space reserved for the note about the columns that do not fit.
 const NOTE_BYTES: usize = 1_024;
 const UNREAD_REASON: &str = "the model does not need this input; `starling drift --reference` includes it";
@@ -88,9 +90,11 @@ pub(super) async fn summarize(
     let redacted = names::matching(&redaction_rules, inputs.iter().map(|input| input.name.as_str()));
     let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
     let mut read = read(table, &inputs, is_redacted, args, declared_columns).await?;
+    let status = admin(server).await?.cluster_status(ClusterStatusRequest::default()).await?;
+    let level = FeatureLevel::new(status.into_inner().feature_level);
     if args.skips_unread {
         let request = ModelSampleRequest { model: model.to_owned(), ordinal };
-        let unread = unread_inputs(server, request, &inputs).await?;
+        let unread = unread_inputs(server, request, &inputs, level).await?;
         leave_out_ignored(&mut read.features, &unread, &read.sources);
         // Give them another reason. Later references inherit `IS_IGNORED`, but a later version may read these inputs.
         for reason in read.features.left_out.values_mut().filter(|reason| reason.as_str() == IS_IGNORED) {
@@ -102,8 +106,6 @@ pub(super) async fn summarize(
         args.ignore.as_ref().unwrap_or(&args.ignored_before),
         &read.sources,
     );
-    let status = admin(server).await?.cluster_status(ClusterStatusRequest::default()).await?;
-    let level = FeatureLevel::new(status.into_inner().feature_level);
     // `measured` is set for texts, files and embeddings, whose summaries older nodes cannot read.
     let is_too_new =
         |_: &String, feature: &mut Feature| feature.measured.is_some() && level < MEASUREMENTS_SINCE;
@@ -232,10 +234,18 @@ async fn unread_inputs(
     server: &str,
     version: ModelSampleRequest,
     inputs: &[ColumnSpec],
+    level: FeatureLevel,
 ) -> Result<Vec<String>, CliError> {
     let optional: Vec<String> =
         inputs.iter().filter(|input| input.optional).map(|input| input.name.clone()).collect();
     if optional.is_empty() {
+        return Ok(optional);
+    }
+    // If all inputs are optional, as with a `DictVectorizer`, that says nothing about which are read.
+    if level < UNREAD_INPUTS_SINCE && optional.len() < inputs.len() {
+        output::note(
+            "Optional inputs get no drift reference until all nodes are upgraded, because the model may drop them.",
+        );
         return Ok(optional);
     }
     let response = admin(server).await?.model_categories(version).await;
