@@ -312,6 +312,19 @@ async fn a_transfer_goes_on_where_a_peer_broke_off() {
 }
 
 #[tokio::test]
+async fn one_working_holder_among_many_is_enough() {
+    let mut nodes = Vec::new();
+    for id in 1..=5 {
+        let holder = start(id, (id < 5).then_some(0)).await;
+        holder.push().await;
+        nodes.push(holder);
+    }
+    nodes.push(start(6, None).await);
+    connect(&Vec::from_iter(&nodes));
+    assert!(std::fs::read(nodes[5].ensure().await.unwrap()).unwrap() == content());
+}
+
+#[tokio::test]
 async fn a_peer_that_comes_later_is_waited_for() {
     let first = start(1000, None).await;
     let second = start(1001, None).await;

@@ -133,8 +133,10 @@ impl Transfer {
     /// file is complete and verified.
     async fn round(&mut self) -> io::Result<bool> {
         let holders = self.holders().await;
-        let first_holders: Vec<_> = holders.iter().take(PEERS_AT_ONCE).collect();
-        self.fetch_missing(&first_holders).await?;
+        // A later group finds ranges missing only if peers of the earlier groups have failed.
+        for group in holders.chunks(PEERS_AT_ONCE) {
+            self.fetch_missing(group).await?;
+        }
         if !self.is_complete() {
             return Ok(false);
         }
@@ -144,7 +146,7 @@ impl Transfer {
         // At least one peer sent wrong bytes. Fetching from one peer at a time shows which.
         for holder in &holders {
             self.start_over();
-            self.fetch_missing(&[holder]).await?;
+            self.fetch_missing(std::slice::from_ref(holder)).await?;
             if !self.is_complete() {
                 continue;
             }
@@ -191,7 +193,7 @@ impl Transfer {
     }
 
     /// Each holder delivers one missing range after the other, until none is left or the holder fails.
-    async fn fetch_missing(&self, holders: &[&(NodeId, ArtefactsClient<PeerChannel>)]) -> io::Result<()> {
+    async fn fetch_missing(&self, holders: &[(NodeId, ArtefactsClient<PeerChannel>)]) -> io::Result<()> {
         let workers = holders.iter().map(|(node, client)| async move {
             while let Some(range) = self.take_missing() {
                 match self.fetch_range(client.clone(), range).await {
