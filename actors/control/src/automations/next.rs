@@ -169,9 +169,9 @@ pub(super) fn begin_for_alert(
         return None;
     }
     let key = ResourceKey { kind: Alert::NAME.parse().ok()?, name: name.parse().ok()? };
-    // The automation's rollouts are named `AUTOMATION-LABEL`, with the first part shortened if the name is too long.
-    let own = [current.name().to_owned(), short_name(current.name())].map(|name| format!("rollout {name}-"));
-    let is_own = |about: &str| own.iter().any(|prefix| about.starts_with(prefix));
+    let is_own = |about: &str| {
+        about.strip_prefix("rollout ").is_some_and(|rollout| is_own_rollout(current.name(), rollout, state))
+    };
     let firing = alerts::firing(state.resources.get(&key)?).filter(|(about, _)| !is_own(about));
     let (about, since) = firing.max_by_key(|(_, since)| *since)?;
     // A run that an alert has started stores in `alert` the time since which the alert's condition was met.
@@ -184,6 +184,20 @@ pub(super) fn begin_for_alert(
         AutomationRun { cause, alert: since.to_string(), after: now.index.get(), ..AutomationRun::default() };
     let (_, update) = begin_run(&current.resource, &current.runs, run, now.wall);
     Some(update)
+}
+
+/// The rollouts of an automation are named `AUTOMATION-LABEL`, with the first part shortened if the name is too long.
+fn is_own_rollout(automation: &str, name: &str, state: &State) -> bool {
+    let candidate = state.rollouts.get(name).and_then(|rollout| {
+        state.models.get(rollout.spec.model.as_str())?.versions.get(rollout.spec.candidate()?)
+    });
+    match candidate {
+        Some(version) => name == rollout_name(automation, version.label.as_str()),
+        // The rollout or its version was deleted, so the label is unknown.
+        None => [automation.to_owned(), short_name(automation)]
+            .iter()
+            .any(|owner| name.starts_with(&format!("{owner}-"))),
+    }
 }
 
 /// Returns the next step of an active run.

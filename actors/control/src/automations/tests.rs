@@ -381,6 +381,16 @@ fn an_alert_starts_training_once_and_never_by_the_rollouts_that_follow() {
     fire(&mut world, "model churn", "2026-12-22T08:00:00Z");
     world.rounds(10, Err("nobody asks"));
     assert_eq!(world.runs().len(), 2);
+
+    let second = world.cluster.register("churn");
+    world.cluster.ready("churn", second);
+    for (rollout, runs) in [("champion-v2", 2), ("champion-eu-v2", 3)] {
+        world.cluster.start_rollout(rollout, canary("churn", "v1", "v2", 100_000));
+        fire(&mut world, &format!("rollout {rollout}"), "2026-12-23T08:00:00Z");
+        world.rounds(10, Err("nobody asks"));
+        assert_eq!(world.runs().len(), runs, "{rollout}");
+        world.cluster.abort_rollout(rollout);
+    }
 }
 
 #[test]
