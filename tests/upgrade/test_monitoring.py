@@ -4,6 +4,7 @@
 """
 
 import os
+import sys
 import tempfile
 import unittest
 from pathlib import Path
@@ -29,7 +30,7 @@ class Monitoring(unittest.TestCase):
         joblib.dump(model, saved / "model.joblib")
         rows.head().assign(name="x").to_csv(saved / "sample.csv", index=False)
         with mock.patch("node.BINARY", Path(os.environ["RELEASED_BIN"])):
-            old = Node()
+            old = Node("--python", sys.executable, "--python-env", "PYTHONPATH")
         self.addCleanup(old.stop)
         old.run("model", "push", "sales", saved, "--monitor", folder / "train.csv")
         reference = old.run("get", "driftreferences", "-o", "json")
