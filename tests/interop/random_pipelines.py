@@ -65,13 +65,17 @@ ESTIMATORS = [
 DRAWS_MAX = 20
 
 
+def target(seed):
+    return CLASSES if seed % 3 else BINARY
+
+
 def fitted(seed):
     """A fitted `pipeline` and its table. Types are drawn again if the libraries cannot train on them."""
     chance, (estimator, *takes) = random.Random(seed), ESTIMATORS[seed // 2 % len(ESTIMATORS)]
     for _ in range(DRAWS_MAX):
         table = pd.DataFrame({name: chance.choice(forms) for name, forms in COLUMNS.items()})
         try:
-            return pipeline(seed, clone(estimator), *takes).fit(table, CLASSES if seed % 3 else BINARY), table
+            return pipeline(seed, clone(estimator), *takes).fit(table, target(seed)), table
         except (TypeError, ValueError):
             continue
     raise AssertionError(f"no table fits the pipeline of seed {seed}")

@@ -48,6 +48,8 @@ class Drawn(NativeTest):
             model, table = random_pipelines.fitted(seed)
             # A table would be one output for each column.
             preprocessor = model[:-1].set_output(transform="default")
+            # Under pandas 3, a table between two steps turns None into NaN, so arrays need a new fit.
+            preprocessor.fit(table, random_pipelines.target(seed))
             with self.subTest(seed=seed, pandas=pd.__version__, types=dict(table.dtypes)):
                 compiled += self.assert_equals_library(
                     preprocessor, table, must_compile=False, compares_python=False, may_warn=WARNINGS
