@@ -17,7 +17,8 @@ import onnxruntime_extensions
 import pyarrow.parquet
 import tritonclient.grpc as grpcclient
 
-from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, ROOT, Node
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, ROOT, Node, eventually
+from sum_model import sum_of
 
 TEXT_LABEL = ROOT / "tests/models/testdata/text_label.onnx"
 OPERATORS = onnxruntime_extensions.get_library_path()
@@ -63,6 +64,21 @@ class CustomOperatorsTest(unittest.TestCase):
                 node.run("model", "push", "junk-filter", TEXT_LABEL)
         finally:
             node.stop()
+
+    def test_versions_that_load_together_after_a_restart_all_load_at_the_first_attempt(self):
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        library, log = folder / "many_domains.so", folder / "node.log"
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("many_domains.c")], check=True)
+        node = Node(log=log.open("wb"))
+        self.addCleanup(node.stop)
+        models = ["a", "b", "c", "d"]
+        for model in models:
+            node.serve(model, "v1", sum_of(model))
+        node.end()
+        node.start_again("--custom-op-libraries", library)
+        for model in models:
+            eventually(f"{model} answers", lambda: node.post(f"/v1/models/{model}:predict", {model: 1})[0] == 200)
+        self.assertEqual([line for line in log.read_text().splitlines() if "cannot be loaded" in line], [])
 
 
 class PretrainedTest(unittest.TestCase):

@@ -92,12 +92,28 @@ impl SessionOptions {
 
 /// Tries whether sessions can be opened on the device. The error names the missing library. Blocking.
 pub(crate) fn check_device(runtime: &EngineContext, device: Device) -> Result<(), String> {
-    with_device(plain_builder(runtime)?, runtime, device, runtime.cuda_tf32()).map(drop)
+    let builder = with_device(plain_builder(runtime)?, runtime, device, runtime.cuda_tf32())?;
+    // TensorRT's plugins are custom operators.
+    if matches!(device, Device::TensorRt(_)) {
+        register_domains(builder);
+    }
+    Ok(())
 }
 
 /// Tries whether all libraries load and register their operators. Blocking.
 pub(crate) fn check_custom_operators(runtime: &EngineContext) -> Result<(), String> {
-    with_custom_operators(plain_builder(runtime)?, runtime).map(drop)
+    let builder = with_custom_operators(plain_builder(runtime)?, runtime)?;
+    if !runtime.custom_op_libraries().is_empty() {
+        register_domains(builder);
+    }
+    Ok(())
+}
+
+/// Adds the domains of the builder's custom operators to ONNX Runtime's global table. Otherwise the first
+/// sessions would add them, which is not thread-safe.
+fn register_domains(mut builder: SessionBuilder) {
+    // The runtime adds them before it parses the model. An invalid one stops it there, before it uses a device.
+    let _ = builder.commit_from_memory(b"not a model");
 }
 
 fn plain_builder(runtime: &EngineContext) -> Result<SessionBuilder, String> {
