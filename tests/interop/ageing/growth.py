@@ -9,7 +9,10 @@ FIRST_MONTHS = 6
 # Sizes vary with the day on which a node has joined or tidied up.
 FACTOR, BYTES_MORE, FILES_MORE = 1.5, 256 << 10, 40
 # These are kept for ever.
-AUDIT = ("history/audit-", "checkpoints/")
+AUDIT = ("history/audit-", "snapshots/checkpoints/")
+# The state keeps this many finished rollouts, so with daily releases its snapshots grow for nearly three years.
+ROLLOUTS_KEPT = 1000
+SNAPSHOT_BYTES = ("snapshots", "bytes")
 
 
 def sizes_of(node):
@@ -28,21 +31,24 @@ def sizes_of(node):
 
 class Growth:
     def __init__(self):
-        self._months, self._largest = 0, Counter()
+        self._months, self._largest, self._first_rollouts = 0, Counter(), 0
 
-    def check(self, nodes):
+    def check(self, nodes, rollouts):
         self._months += 1
         if self._months <= FIRST_MONTHS:
             for node in nodes:
                 self._largest |= sizes_of(node)
+            self._first_rollouts = rollouts
             return
+        expected = self._largest.copy()
+        expected[SNAPSHOT_BYTES] = expected[SNAPSHOT_BYTES] * min(rollouts, ROLLOUTS_KEPT) // self._first_rollouts
 
         def grown():
             return {
-                (node.data.name, *what): (self._largest[what], size)
+                (node.data.name, *what): (expected[what], size)
                 for node in nodes
                 for what, size in sizes_of(node).items()
-                if size > self._largest[what] * FACTOR + (BYTES_MORE if what[1] == "bytes" else FILES_MORE)
+                if size > expected[what] * FACTOR + (BYTES_MORE if what[1] == "bytes" else FILES_MORE)
             }
 
         try:

@@ -180,7 +180,7 @@ class Years:
             self.check_log(newcomer)
         status, _, page = newcomer.ask("GET", "/ui/rollouts/permanent")
         assert status == 200 and b'<li id="e-' in page, "the bandit's page has its history"
-        self.growth.check(cluster.nodes)
+        self.growth.check(cluster.nodes, len(contents["rollouts"]))
         cluster.remove(oldest)
         cluster.run("rollout", "resume", "permanent")
         self.remember_a_decision()
