@@ -1,7 +1,7 @@
 //! Measures how long it takes to choose a version: with a plain route to one version, and with 8 arms, 20
-//! rules and 2 shadows, where a late rule or no rule matches. The budget for the difference is 2 µs (see
-//! docs/background/benchmarks.md). Also measures the time to count a request: of a canary, and of an A/B test,
-//! which also counts distinct units, such as users.
+//! rules and 2 shadows, where a late rule or no rule matches. The budget for the difference is 2 µs.
+//! Also measures the time to count a request: of a canary, and of an A/B test, which also counts distinct
+//! units, such as users.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::hint::black_box;
