@@ -17,7 +17,8 @@ CLUSTER_TESTS = "chaos/cluster"
 OUTSIDE = ROOT / "tests" / "outside"
 # The longest files of tests/outside. Each of their tests is a suite of its own, and they start first.
 OUTSIDE_MATRICES = ("test_python_matrix", "test_python_wrappers")
-OUTSIDE_LIMIT_SECONDS = 3600
+# Catches hangs. The longest suite, the months of test_daily_files, can take 50 minutes.
+OUTSIDE_LIMIT_SECONDS = 7200
 # The files of tests/interop that `make test` only samples, with parts of the names of those tests. See sampling.py there.
 SAMPLED = {
     "test_native": [],
