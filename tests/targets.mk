@@ -92,7 +92,7 @@ test-wheel: dist packages-interop ## Install the wheel and unpack the tarball; s
 	python3 -m unittest discover --start-directory tests/wheel
 
 # The newest commit that counts as released.
-RELEASED := be0e8a3
+RELEASED := 88d54233a
 RELEASED_BIN := $(SHARED)/released/$(RELEASED)-with-tables/starling
 
 .PHONY: test-upgrade

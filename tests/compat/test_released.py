@@ -18,7 +18,7 @@ ARCHIVES = sorted((ROOT / "tests/released").glob("*.tar.xz"))
 OF_THE_MOMENT = {"loaded_on", "packages", "traffic", "reported_by", "shadow_traffic"}
 # Documents, where a release had them already.
 KINDS = ("contacts", "alerts", "silences", "jobs", "tokens", "captures", "templates", "automations")
-KINDS += ("lookups", "driftreferences", "remotes", "versionretentions", "qualities")
+KINDS += ("lookups", "driftreferences", "remotes", "versionretentions", "qualities", "teams")
 
 
 def setUpModule():
@@ -118,6 +118,16 @@ class Released(unittest.TestCase):
             self.compiled_files_answer(node, expected["compiled"])
         if "more" in expected:
             self.texts_rankers_and_named_runs_are_there(node, expected)
+        if "hashed" in expected:
+            self.a_hashed_field_is_found_by_its_value(node, expected["hashed"])
+
+    def a_hashed_field_is_found_by_its_value(self, node, hashed):
+        """Stored since 88d54233a."""
+        count = lambda: json.loads(node.run("query", hashed["query"], "-o", "json"))[0]["n"]
+        self.assertEqual([{"n": count()}], json.loads(hashed["result"]))
+        before = count()
+        node.run("forget", hashed["model"], "--where", f"kept.{hashed['field']} = '{hashed['value']}'")
+        self.assertEqual(count(), before - hashed["rows"])
 
     def texts_rankers_and_named_runs_are_there(self, node, expected):
         """Stored since ead581e."""
