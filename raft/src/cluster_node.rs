@@ -89,6 +89,8 @@ pub struct ClusterNodeConfig {
     pub snapshot_every_entries: u64,
     /// Number of entries kept behind a snapshot, so that a slow follower needs no snapshot.
     pub log_entries_kept: u64,
+    /// Whether small segments of the event history are merged.
+    pub merge_history: bool,
     /// Maximum number of nodes that may vote: 3, 5 or 7.
     pub voters_max: usize,
     /// A voter that is unhealthy for this long loses its vote.

@@ -129,6 +129,7 @@ impl Node {
             election_timeout_max: Duration::from_millis(1_200),
             snapshot_every_entries: 10_000,
             log_entries_kept: 100_000,
+            merge_history: true,
             voters_max: 3,
             dead_after: Duration::from_secs(600),
             forget_after: Duration::from_secs(259_200),

@@ -75,6 +75,7 @@ pub(super) fn cluster_node_config(
         election_timeout_max: settings.election_timeout_max,
         snapshot_every_entries: settings.snapshot_every_entries,
         log_entries_kept: settings.log_entries_kept,
+        merge_history: settings.merge_history,
         voters_max,
         dead_after: settings.dead_after,
         forget_after: settings.forget_after,

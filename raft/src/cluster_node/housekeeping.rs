@@ -11,7 +11,6 @@ use tokio::task::spawn_blocking;
 use crate::artifacts::{ArtifactStore, check_space};
 use crate::consensus::state_machine::{Applied, SharedHistory};
 use crate::log::checkpoints::Checkpoints;
-use crate::log::history::RANGES_SINCE;
 use crate::log::history_transfer::blocking;
 use crate::peers::Peers;
 use crate::test_speedup::shortened;
@@ -78,11 +77,10 @@ async fn clean(now: WallTime, history: &SharedHistory, artifacts: &ArtifactStore
 }
 
 /// Runs until it is aborted. It is a task of its own, because the first round on an old history takes long.
-pub(super) async fn compact_history(applied: Applied, history: SharedHistory, checkpoints: Checkpoints) {
+pub(super) async fn compact_history(applied: Applied, history: SharedHistory, checkpoints: Checkpoints, may_merge: bool) {
     loop {
         tokio::time::sleep(shortened(COMPACT_INTERVAL)).await;
-        // Older releases fetch segments by name, so merging waits until all nodes fetch by ranges of indexes.
-        let mut keep_merging = applied.state().state.cluster.feature_level >= RANGES_SINCE;
+        let mut keep_merging = may_merge;
         while keep_merging {
             let history = history.clone();
             keep_merging = blocking(move || merge_once(&history)).await.unwrap_or_else(|error| {

@@ -275,6 +275,7 @@ impl ClusterNode {
                 applied.clone(),
                 history.clone(),
                 checkpoints.clone(),
+                config.merge_history,
             )),
             tokio::spawn(housekeeping::run(
                 applied.clone(),

@@ -49,6 +49,7 @@ pub fn config(data_dir: &Path, join: &[&str]) -> (ClusterNodeConfig, String) {
         election_timeout_max: Duration::from_millis(1200),
         snapshot_every_entries: 10_000,
         log_entries_kept: 100_000,
+        merge_history: true,
         voters_max: 3,
         dead_after: Duration::from_secs(300),
         forget_after: Duration::from_secs(259_200),

@@ -15,8 +15,7 @@ from node import Node, eventually
 
 # Nearly every write then leaves a history file.
 OFTEN = ("--snapshot-every-entries", "1", "--log-entries-kept", "1")
-# Nodes of this level never merge their files.
-UNMERGED = ("--announce-feature-level", "17")
+UNMERGED = ("--merge-history=false",)
 # The page of a rollout shows so many.
 SHOWN_EVENTS = 50
 

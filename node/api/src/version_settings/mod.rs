@@ -130,10 +130,6 @@ struct Batching {
     /// are independent; default: no waiting
     #[arg(long, value_name = "DURATION", value_parser = micros)]
     max_queue_delay: Option<Micros>,
-    /// The same in microseconds
-    #[arg(long, hide = true, conflicts_with = "max_queue_delay")]
-    #[serde(skip)]
-    max_queue_delay_us: Option<u64>,
     /// Turn dynamic batching off
     #[arg(long = "no-batching", action = ArgAction::SetTrue)]
     disabled: Option<bool>,
@@ -200,9 +196,7 @@ impl VersionSpec {
         VersionSettings {
             batching: Some(BatchingSettings {
                 max_batch: batching.max_batch.unwrap_or(base_batching.max_batch),
-                max_queue_delay_us: batching
-                    .max_queue_delay_us
-                    .unwrap_or_else(|| micros(batching.max_queue_delay, base_batching.max_queue_delay_us)),
+                max_queue_delay_us: micros(batching.max_queue_delay, base_batching.max_queue_delay_us),
                 disabled: is_on(batching.disabled, base_batching.disabled && batching.max_batch.is_none()),
                 refuse_oversize: batching
                     .oversize

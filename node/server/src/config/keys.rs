@@ -241,8 +241,8 @@ pub(crate) const KEYS: &[ConfigKey] = &[
     key(LOGS, "log_level", Field::Text(|s| &mut s.log_level), "info",
         "Log level: error, warn, info, debug, trace or off. Filter directives such as info,starling_raft=debug also work. The node does not start with any other value."),
 
-    hidden("busy_poll", Field::Duration(Duration::ZERO, Duration::from_millis(10), |s| &mut s.busy_poll), "0s",
-        "Has no effect. Accepted so that older configurations keep working."),
+    hidden("merge_history", Field::Flag(|s| &mut s.merge_history), "true",
+        "Merge the small files of the event history."),
     hidden("announce_feature_level", Field::Integer(0, 1_000_000, |s| &mut s.announce_feature_level), "0",
         "Announce this feature level as the highest that the binary supports. 0 announces the real one."),
     hidden("fail_log_after", Field::Integer(0, u64::MAX, |s| &mut s.fail_log_after), "0",

@@ -56,8 +56,6 @@ pub struct Settings {
     pub header_read_timeout: Duration,
     pub client_timeout: Duration,
     pub data_plane_threads: u64,
-    /// The value has no effect.
-    pub busy_poll: Duration,
     /// Empty to use the GPUs that are found, or else the CPU.
     pub devices: Vec<String>,
     pub cuda_tf32: bool,
@@ -99,6 +97,8 @@ pub struct Settings {
     pub feedback_journal_bytes_max: u64,
     pub log_format: String,
     pub log_level: String,
+    /// Tests turn this off to get a history of many files.
+    pub merge_history: bool,
     /// 0 for the level that this binary supports.
     pub announce_feature_level: u64,
     /// For tests, which make writes to the Raft log fail. 0 turns this off.

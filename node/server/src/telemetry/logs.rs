@@ -18,74 +18,6 @@ use super::otlp::LogExportLayer;
 const QUIET_LIBRARIES: &str =
     "openraft=error,ort=warn,chitchat=warn,sled=warn,h2=warn,hyper=warn,reqwest=warn,tonic=warn";
 
-/// Pairs of a former and a current module path, oldest first, so that log filters for earlier releases still work.
-const FORMER_TARGETS: &[(&str, &str)] = &[
-    ("starling_actors", "starling_control"),
-    ("starling_actors=", "starling_serving="),
-    ("starling_actors::inference", "starling_serving"),
-    ("starling::", "starling_node::"),
-    ("starling_serving=", "starling_engine="),
-    ("starling_serving::engine", "starling_engine"),
-    ("starling_serving::factors", "starling_engine::explanations"),
-    ("starling_node=", "starling_server="),
-    ("starling_node=", "starling_ui="),
-    ("starling_node::", "starling_server::"),
-    ("starling_node::ui", "starling_ui"),
-    ("starling_control::record", "starling_control::inference_log"),
-    ("starling_rows::record", "starling_rows::inference_log"),
-    ("starling_worker::record", "starling_worker::inference_log"),
-    ("starling_serving::capturing", "starling_serving::inference_log"),
-    ("starling_control::factors", "starling_control::explanations"),
-    ("starling_engine::factors", "starling_engine::explanations"),
-    ("starling_serving::explaining", "starling_serving::explanations"),
-    ("starling_engine::trees", "starling_engine::native"),
-    ("starling_raft::artefacts", "starling_raft::artifacts"),
-    ("starling_raft::log::history::lane", "starling_raft::log::history::class_segments"),
-    ("starling_serving::versions::lane", "starling_serving::versions::local_instance"),
-    ("starling_control", "starling_resources"),
-    ("starling_control", "starling_connectors"),
-    ("starling_control", "starling_monitoring"),
-    ("starling_control", "starling_jobs"),
-    ("starling_control", "starling_rollouts"),
-    ("starling_control::resources", "starling_resources"),
-    ("starling_control::jobs", "starling_jobs"),
-    (
-        "starling_monitoring::inference_log::copy_space",
-        "starling_monitoring::inference_log::copies::copy_space",
-    ),
-    (
-        "starling_monitoring::inference_log::foreign_tables",
-        "starling_monitoring::inference_log::copies::foreign_tables",
-    ),
-    ("starling_monitoring::inference_log::handover", "starling_monitoring::inference_log::copies::handover"),
-    (
-        "starling_monitoring::inference_log::restored_disk",
-        "starling_monitoring::inference_log::copies::restored_disk",
-    ),
-    (
-        "starling_monitoring::inference_log::spare_copies",
-        "starling_monitoring::inference_log::copies::spare_copies",
-    ),
-    ("starling_engine::thread_priority", "starling_engine::process::thread_priority"),
-    ("starling_engine::session", "starling_engine::sessions::session"),
-    (
-        "starling_server::servers::admin::recent_changes",
-        "starling_server::servers::admin::events::recent_changes",
-    ),
-    ("starling_server::servers::admin::quality", "starling_server::servers::admin::monitoring::quality"),
-    ("starling_server::servers::admin::query", "starling_server::servers::admin::monitoring::query"),
-    (
-        "starling_server::servers::admin::traffic_rule",
-        "starling_server::servers::admin::release_checks::traffic_rule",
-    ),
-    ("starling_server::servers::admin::deployer", "starling_server::servers::admin::versions::deployer"),
-    ("starling_server::servers::admin::push", "starling_server::servers::admin::versions::push"),
-    ("starling_server::servers::endpoints", "starling_server::servers::auth::endpoints"),
-    ("starling_server::servers::jwt", "starling_server::servers::auth::jwt"),
-    ("starling_server::servers::refusals", "starling_server::servers::auth::refusals"),
-    ("starling_server::servers::large_messages", "starling_server::servers::transport::large_messages"),
-];
-
 /// Starts logging for the whole process. `format` is `auto`, `pretty` or `json`. Lines are also `exported`,
 /// if that is not `None`. An error describes the mistake in `level`.
 pub fn start_logs(format: &str, level: &str, exported: Option<LogExportLayer>) -> Result<(), String> {
@@ -139,99 +71,20 @@ fn invalid_level(level: &str) -> Option<&str> {
     alone.filter(|word| !word.is_empty()).find(|word| word.parse::<LevelFilter>().is_err())
 }
 
-/// A bare level applies to this project's code. A list of directives is kept as it is, and each directive that
-/// names a former module path is repeated with the current path.
+/// A bare level applies to this project's code. A list of directives is kept as it is.
 fn directives(level: &str) -> String {
-    if !level.contains([',', '=']) {
-        return format!("{level},{QUIET_LIBRARIES}");
-    }
-    let mut directives: Vec<String> = level.split(',').map(str::to_owned).collect();
-    let given = directives.len();
-    for (former, current) in FORMER_TARGETS {
-        let renamed =
-            |directive: &String| directive.strip_prefix(former).map(|rest| format!("{current}{rest}"));
-        directives.extend(directives.iter().filter_map(renamed).collect::<Vec<_>>());
-    }
-
-    // Of two levels for one target, the last counts, and that must be the user's own.
-    directives.rotate_left(given);
-    directives.join(",")
+    if level.contains([',', '=']) { level.to_owned() } else { format!("{level},{QUIET_LIBRARIES}") }
 }
 
 #[cfg(test)]
 mod tests {
-    use tracing::Level;
-    use tracing_subscriber::filter::Targets;
-
     use super::*;
-
-    fn logs_debug(level: &str, target: &str) -> bool {
-        directives(level).parse::<Targets>().unwrap().would_enable(target, &Level::DEBUG)
-    }
 
     #[test]
     fn a_bare_level_keeps_the_libraries_quiet() {
         assert!(directives("debug").starts_with("debug,openraft=error"));
         assert_eq!(directives("info,openraft=debug"), "info,openraft=debug");
         assert!(EnvFilter::try_new(directives("info")).is_ok());
-    }
-
-    #[test]
-    fn a_filter_with_the_former_name_of_a_module_selects_that_module() {
-        for (former, current) in [
-            ("starling_actors", "starling_serving::request"),
-            ("starling_actors", "starling_rollouts::rollout::controller"),
-            ("starling_actors::inference::engine", "starling_engine::runtime"),
-            ("starling::servers", "starling_server::servers::rest"),
-            ("starling_control", "starling_control::notifier"),
-            ("starling_control::record", "starling_monitoring::inference_log::journal"),
-            ("starling_control::record::handover", "starling_monitoring::inference_log::copies::handover"),
-            ("starling_control::resources::controller", "starling_resources::controller"),
-            ("starling_control::http", "starling_resources::http::client"),
-            ("starling_control::contacts", "starling_connectors::contacts::dispatcher"),
-            ("starling_control::alerts", "starling_monitoring::alerts::controller"),
-            ("starling_control::jobs::runner", "starling_jobs::runner"),
-            ("starling_control::rollout", "starling_rollouts::rollout::controller"),
-        ] {
-            assert!(logs_debug(&format!("info,{former}=debug"), current), "{former}");
-            assert!(!logs_debug(&format!("debug,{former}=warn"), current), "{former}");
-        }
-        assert!(!logs_debug("info,starling_control::jobs=debug", "starling_rollouts::rollout"));
-    }
-
-    #[test]
-    fn a_filter_selects_a_module_that_has_moved_into_a_folder() {
-        let admin = "starling_server::servers::admin";
-        for (parent, folder, modules) in [
-            (
-                "starling_monitoring::inference_log",
-                "copies",
-                "copy_space foreign_tables handover restored_disk spare_copies",
-            ),
-            ("starling_engine", "process", "thread_priority"),
-            ("starling_engine", "sessions", "session"),
-            (admin, "events", "recent_changes"),
-            (admin, "monitoring", "quality query"),
-            (admin, "release_checks", "traffic_rule"),
-            (admin, "versions", "deployer push"),
-            ("starling_server::servers", "auth", "endpoints jwt refusals"),
-            ("starling_server::servers", "transport", "large_messages"),
-        ] {
-            for module in modules.split(' ') {
-                let level = format!("info,{parent}::{module}=debug");
-                assert!(logs_debug(&level, &format!("{parent}::{folder}::{module}")), "{level}");
-            }
-        }
-    }
-
-    #[test]
-    fn the_more_specific_directive_wins_after_a_crate_was_split() {
-        assert!(logs_debug("starling_control::jobs=debug,starling_control=warn", "starling_jobs::runner"));
-        assert!(logs_debug("starling_jobs=debug,starling_control=warn", "starling_jobs::runner"));
-        assert!(!logs_debug(
-            "starling_actors::inference::engine=warn,starling_actors=debug",
-            "starling_engine"
-        ));
     }
 
     #[test]
