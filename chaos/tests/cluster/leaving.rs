@@ -89,18 +89,6 @@ async fn a_non_voting_node_leaves_when_it_stops_and_returns_as_a_new_member() ->
 }
 
 #[tokio::test]
-async fn a_non_voting_node_does_not_stay_in_a_cluster_with_an_older_member() -> Result<()> {
-    let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
-    add(&mut cluster, &["--announce-feature-level", "11"]).await?;
-    let refused = cluster.add(&["--non-voting"]).await?;
-    assert_eq!(cluster.node(refused).ended(START_LIMIT).await?.code(), Some(2));
-    let log = cluster.node(refused).log_tail();
-    assert!(log.contains("node 1000 supports only 11"), "{log}");
-    assert_eq!(members(&cluster).await?, [1000]);
-    Ok(())
-}
-
-#[tokio::test]
 async fn feedback_that_a_non_voting_node_has_acknowledged_counts_once_after_it_has_left() -> Result<()> {
     let mut cluster = experiment().await?;
     let leader = cluster.leader(FAILOVER_LIMIT).await?;

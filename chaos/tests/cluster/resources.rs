@@ -1,12 +1,10 @@
-//! Tests resources with two simultaneous writers, a leader that dies in between, and a member that does not
-//! support them.
+//! Tests resources with two simultaneous writers, and a leader that dies in between.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
-use starling_chaos::rollouts::{starling, starling_exit};
+use starling_chaos::rollouts::starling;
 use starling_chaos::scenarios::{FAILOVER_LIMIT, SETTLE_LIMIT};
 use starling_chaos::{admin, wait};
 use starling_proto::admin::resources_client::ResourcesClient;
@@ -78,22 +76,5 @@ async fn one_of_two_concurrent_applies_is_refused_and_nothing_is_lost_with_the_l
     cluster.node(leader).ready(START_LIMIT).await?;
     assert_eq!(get(&cluster, leader).await?.revision, found.revision);
     assert!(cluster.admin()?.verify().await?.equal);
-    Ok(())
-}
-
-#[tokio::test]
-async fn resources_are_refused_with_a_remedy_while_a_member_is_older() -> Result<()> {
-    let mut cluster = TestCluster::empty(&site()?, ClusterConfig::patient())?;
-    let older = cluster.add(&["--announce-feature-level", "7"]).await?;
-    cluster.node(older).ready(START_LIMIT).await?;
-    let newer = cluster.add(&[]).await?;
-    cluster.node(newer).ready(START_LIMIT).await?;
-    cluster.settled(SETTLE_LIMIT).await?;
-    let manifest = write(&cluster, "http://one:1")?;
-    let (code, text) = starling_exit(&mut cluster, &["apply", "-f", &manifest]).await?;
-    assert_eq!(code, Some(5), "{text}");
-    assert!(text.contains("needs feature level 8 and the cluster is at"), "{text}");
-    assert!(text.contains("`starling get nodes -o json` shows which does not"), "{text}");
-    tokio::time::timeout(Duration::from_secs(10), starling(&mut cluster, &["get", "contacts"])).await??;
     Ok(())
 }

@@ -31,7 +31,7 @@ mod rewards;
 mod settings;
 mod snapshots;
 
-pub use additions::FEATURE_LEVEL_SUPPORTED;
+pub use additions::{FEATURE_LEVEL_MIN, FEATURE_LEVEL_SUPPORTED};
 use bincode::config::{BigEndian, Configuration, Fixint, Limit, NoLimit};
 use bincode::error::DecodeError;
 pub use bincode::{Decode, Encode};

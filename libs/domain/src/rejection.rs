@@ -83,7 +83,7 @@ pub enum Rejection {
         max: FeatureLevel,
     },
     #[error(
-        "this command, or a setting in it, needs feature level {needed} and the cluster is at {current}; it rises by itself once every node runs a binary that knows it: `starling get nodes -o json` shows which does not"
+        "this command, or a setting in it, needs feature level {needed} and the cluster is at {current}; it rises by itself once every node runs a binary that knows it: `starling get nodes -o json` shows which does not; upgrade that node, or run `starling node remove ID`"
     )]
     FeatureNotEnabled {
         needed: FeatureLevel,

@@ -77,7 +77,12 @@ async fn clean(now: WallTime, history: &SharedHistory, artifacts: &ArtifactStore
 }
 
 /// Runs until it is aborted. It is a task of its own, because the first round on an old history takes long.
-pub(super) async fn compact_history(applied: Applied, history: SharedHistory, checkpoints: Checkpoints, may_merge: bool) {
+pub(super) async fn compact_history(
+    applied: Applied,
+    history: SharedHistory,
+    checkpoints: Checkpoints,
+    may_merge: bool,
+) {
     loop {
         tokio::time::sleep(shortened(COMPACT_INTERVAL)).await;
         let mut keep_merging = may_merge;

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::errors::{ClientWriteError, RaftError};
+use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::codec::envelope::CommandEnvelope;
 use starling_domain::{
-    Accepted, Command, NodeId, Outcome, Principal, Rejection, RequestId, State, WallTime, codec,
+    Accepted, Command, FeatureLevel, NodeId, Outcome, Principal, Rejection, RequestId, State, WallTime, codec,
 };
 use starling_proto::peer;
 use starling_proto::peer::propose_response::Result as WireResult;
@@ -95,14 +96,25 @@ pub(crate) async fn propose(
     Err(ProposeError::Unavailable(reason))
 }
 
+/// The feature level that the cluster needs before a command is proposed. Commands about the cluster and its members
+/// are exempt from the minimum, because they are how a cluster reaches it.
+fn needed_level(command: &Command) -> FeatureLevel {
+    match command {
+        Command::Cluster(_) | Command::Member(_) => command.feature_level(),
+        _ => command.feature_level().max(FEATURE_LEVEL_MIN),
+    }
+}
+
 /// Refuses a command above the cluster's feature level, the newest command format that all members can read. A member
 /// that cannot read a command would stop at it.
 fn require_readable(state: &State, command: &Command) -> Result<(), Rejection> {
-    match state.require_feature_level(command) {
-        Err(refused @ Rejection::FeatureNotEnabled { .. }) => Err(refused),
-        // Any other rejection is left to the state machine, when it applies the command.
-        _ => Ok(()),
+    let needed = needed_level(command);
+    let current = state.cluster.feature_level;
+    // If the cluster is not founded, the state machine rejects the command when it applies it.
+    if needed <= current || state.cluster.id.is_none() {
+        return Ok(());
     }
+    Err(Rejection::FeatureNotEnabled { needed, current })
 }
 
 /// Refuses a command that a member cannot read. If all members can read it, the feature level is about to
@@ -112,11 +124,11 @@ pub(crate) async fn wait_for_feature_level(
     command: &Command,
     deadline: Instant,
 ) -> Result<(), Rejection> {
+    let needed = needed_level(command);
     let mut applied = core.applied.watch();
     let decided = applied.wait_for(|applied| {
         let state = &applied.state;
-        let all_members_can_read =
-            state.members.iter().all(|member| member.max_feature_level >= command.feature_level());
+        let all_members_can_read = state.members.iter().all(|member| member.max_feature_level >= needed);
         require_readable(state, command).is_ok() || !all_members_can_read
     });
     // A timeout needs no handling, because the check below uses the current state either way.

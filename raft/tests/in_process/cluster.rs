@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::{ClusterCommand, Command, FeatureLevel, LogIndex, MemberCommand, Principal, RequestId};
 use starling_raft::cluster_node::{ClusterNodeConfig, FatalKind};
 use starling_raft::consensus::ProposeError;
@@ -184,8 +185,9 @@ async fn a_node_that_is_alone_starts_at_its_own_feature_level() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_feature_level_rises_once_every_member_can_read_it_and_not_before() {
     let dir = tempfile::tempdir().unwrap();
-    let newer = |config: &mut ClusterNodeConfig| config.max_feature_level = FeatureLevel::new(2);
-    let first = TestNode::start_with(&dir.path().join("0"), &[], |_| ()).await;
+    let older = |config: &mut ClusterNodeConfig| config.max_feature_level = FeatureLevel::new(1);
+    let newer = |config: &mut ClusterNodeConfig| config.max_feature_level = FEATURE_LEVEL_MIN;
+    let first = TestNode::start_with(&dir.path().join("0"), &[], older).await;
     let second = TestNode::start_with(&dir.path().join("1"), &[&first.address], newer).await;
     first
         .status_where("a second member in Raft", |status| status.voters.len() + status.learners.len() == 2)
@@ -199,23 +201,24 @@ async fn a_feature_level_rises_once_every_member_can_read_it_and_not_before() {
     assert!(refused.to_string().contains("node 1000 can read 1 at most"), "{refused}");
     assert_eq!(first.consensus().applied().state.cluster.feature_level, FeatureLevel::new(1));
 
-    // A command that the old node could not read is refused and does not reach the log.
-    let refused = second.register_local_version().await.unwrap_err();
-    assert!(refused.to_string().contains("needs feature level 2 and the cluster is at 1"), "{refused}");
+    // Below the minimum, even a command that the old node could read is refused.
+    let refused = second.try_register_version().await.unwrap_err();
+    let expected = format!("needs feature level {FEATURE_LEVEL_MIN} and the cluster is at 1");
+    assert!(refused.to_string().contains(&expected), "{refused}");
 
     // The old node is updated. The feature level then rises by itself, and an earlier request waits for it.
     first.cluster.shutdown(STOP_TIMEOUT).await;
     let first = TestNode::start_with(&dir.path().join("0"), &[&second.address], newer).await;
-    eventually("both members to have said that they can read level 2", || {
+    eventually("both members to have announced the minimum level", || {
         let state = second.consensus().applied().state;
-        state.members.iter().all(|member| member.max_feature_level == FeatureLevel::new(2))
+        state.members.iter().all(|member| member.max_feature_level == FEATURE_LEVEL_MIN)
     })
     .await;
-    second.register_local_version().await.unwrap();
+    second.try_register_version().await.unwrap();
     for node in [&first, &second] {
         let consensus = node.consensus().clone();
-        eventually("feature level 2", || {
-            consensus.applied().state.cluster.feature_level == FeatureLevel::new(2)
+        eventually("the minimum level", || {
+            consensus.applied().state.cluster.feature_level == FEATURE_LEVEL_MIN
         })
         .await;
     }

@@ -5,10 +5,11 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use starling_domain::models::{InstanceMode, VersionSettings};
+use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
+use starling_domain::models::VersionSettings;
 use starling_domain::{
-    Accepted, Addresses, ArtifactDigest, ClusterCommand, Command, FeatureLevel, LogIndex, ModelCommand,
-    NodeId, Principal, RequestId, Signature,
+    Accepted, Addresses, ArtifactDigest, ClusterCommand, Command, LogIndex, ModelCommand, NodeId, Principal,
+    RequestId, Signature,
 };
 use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Durability, StartError};
 use starling_raft::consensus::{Consensus, ProposeError, RaftStatus};
@@ -41,7 +42,7 @@ pub fn config(data_dir: &Path, join: &[&str]) -> (ClusterNodeConfig, String) {
         join: join.iter().map(|address| (*address).to_owned()).collect(),
         bootstrap_expect: None,
         labels: BTreeMap::new(),
-        max_feature_level: FeatureLevel::new(1),
+        max_feature_level: FEATURE_LEVEL_SUPPORTED,
         starling_version: "0.0.0-test".to_owned(),
         durability: Durability::ProcessCrash,
         heartbeat_interval: Duration::from_millis(150),
@@ -111,8 +112,8 @@ impl TestNode {
         propose(self.consensus(), Command::Cluster(ClusterCommand::Checkpoint)).await
     }
 
-    /// Proposes a version with a setting that members of feature level 1 cannot read.
-    pub async fn register_local_version(&self) -> Result<Accepted, ProposeError> {
+    /// Proposes a version, and returns the result even if it is a refusal.
+    pub async fn try_register_version(&self) -> Result<Accepted, ProposeError> {
         let command = Command::Model(ModelCommand::RegisterVersion {
             packages: None,
             contract: None,
@@ -122,7 +123,7 @@ impl TestNode {
             digest: ArtifactDigest::new([1; 32]),
             size_bytes: 1,
             signature: Signature { inputs: vec![], outputs: vec![], batchable: false, matrix: None },
-            settings: VersionSettings { mode: InstanceMode::Local, ..VersionSettings::default() },
+            settings: VersionSettings::default(),
         });
         let request_id = RequestId::new(Uuid::now_v7());
         self.consensus().propose(&Principal::local(), request_id, command, PROPOSE_TIMEOUT).await

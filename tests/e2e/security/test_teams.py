@@ -369,21 +369,6 @@ class Writes(unittest.TestCase):
 
 
 @pytest.mark.long
-class OlderNodes(unittest.TestCase):
-    def test_teams_their_tokens_and_env_are_refused_until_all_nodes_know_them(self):
-        older = Node("--announce-feature-level", "19")
-        self.addCleanup(older.stop)
-        older.server = f"https://{older.grpc}"
-        for kind, spec in [
-            ("Team", {"models": ["a-*"]}),
-            ("Token", {"role": "viewer", "sha256": "0" * 64, "team": "a"}),
-            ("Env", {"REGION": "eu"}),
-        ]:
-            with self.assertRaisesRegex(AssertionError, "feature level 20"):
-                older.apply(kind, "a", spec)
-
-
-@pytest.mark.long
 class Groups(unittest.TestCase):
     def test_the_highest_role_counts_with_its_own_models(self):
         viewer_and_deployer = jwt("analysts", "fraud-people", "staff")

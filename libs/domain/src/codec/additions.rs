@@ -29,6 +29,9 @@ use crate::{
 /// that ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Level 18
 /// also keeps out nodes that fetch history by the list in a snapshot, or forget finished rollouts too early.
 pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(20);
+/// Feature level of the last release, and the lowest at which this binary changes a cluster. Below it, only commands
+/// about the cluster and its members are proposed. `decide` ignores it, because it also replays older logs.
+pub const FEATURE_LEVEL_MIN: FeatureLevel = FeatureLevel::new(20);
 /// The newest schema version of the state.
 pub(super) const STATE_NEWEST: u16 = 25;
 

@@ -273,7 +273,7 @@ fn every_setting_that_came_with_level_2_is_refused_below_it_and_kept_above() {
         assert_eq!(log.refuse(register()), gate, "{settings:?}");
         assert_eq!(
             gate.to_string(),
-            "this command, or a setting in it, needs feature level 2 and the cluster is at 1; it rises by itself once every node runs a binary that knows it: `starling get nodes -o json` shows which does not"
+            "this command, or a setting in it, needs feature level 2 and the cluster is at 1; it rises by itself once every node runs a binary that knows it: `starling get nodes -o json` shows which does not; upgrade that node, or run `starling node remove ID`"
         );
         log.accept(raise(2));
         log.accept(register());

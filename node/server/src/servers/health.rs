@@ -101,6 +101,14 @@ pub(super) fn not_ready_reason(node: &Node) -> Option<String> {
     if !inference.has_caught_up() {
         return Some("this node has not caught up with its cluster yet".to_owned());
     }
+    if !node.ready()
+        && let Some(member) = running.running_outdated_member()
+    {
+        return Some(format!(
+            "node {} runs feature level {}, which is too old for this release; restart all nodes with this release",
+            member.node_id, member.max_feature_level
+        ));
+    }
     // A node that replaces a dead Raft voter is not ready until it has become a voter itself.
     if !node.ready() && !node.settings.non_voting && running.awaits_vote() {
         return Some("this node is about to get the vote of an unresponsive node".to_owned());

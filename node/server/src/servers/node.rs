@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use starling_control::catalog::ResourceControllers;
+use starling_domain::codec::FEATURE_LEVEL_MIN;
+use starling_domain::{Member, State};
 use starling_engine::EngineContext;
 use starling_monitoring::feedback::FeedbackHandle;
 use starling_monitoring::inference_log::InferenceLog;
@@ -35,7 +37,7 @@ use crate::telemetry::{Metrics, Tracer};
 pub(crate) const LAME_DUCK: Duration = Duration::from_millis(500);
 /// Time after which a new node is ready even if it has not become a voter.
 const VOTE_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Longest wait for the leader to report a starting node as healthy. A leader of an older release never does so.
+/// Longest wait for the leader to report a starting node as healthy.
 const HEALTH_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// State that all servers of this process share.
@@ -111,6 +113,27 @@ impl RunningNode {
                 &self.peers.live().borrow(),
             )
     }
+
+    /// Returns another member that is running a release too old for this one. A starting node waits for that member,
+    /// so that a rolling upgrade which skips a release stops at its first node.
+    pub(super) fn running_outdated_member(&self) -> Option<Arc<Member>> {
+        // Without a quorum, members cannot record that they were upgraded.
+        if !self.inference.has_caught_up() {
+            return None;
+        }
+        let state = self.consensus.applied().state;
+        let is_running = |member: &&Arc<Member>| {
+            member.node_id != self.consensus.node_id()
+                && (self.peers.live().borrow().contains_key(&member.node_id)
+                    || self.peers.health().borrow().in_contact().contains(&member.node_id))
+        };
+        outdated_members(&state).find(is_running).cloned()
+    }
+}
+
+/// The members that last ran below the minimum feature level. The cluster refuses changes while there are any.
+pub(crate) fn outdated_members(state: &State) -> impl Iterator<Item = &Arc<Member>> {
+    state.members.iter().filter(|member| member.max_feature_level < FEATURE_LEVEL_MIN)
 }
 
 impl Node {
@@ -211,8 +234,11 @@ impl Node {
     pub fn update_readiness(&self) {
         let can_answer = |running: &RunningNode| {
             // These waits only delay readiness. A ready node stays ready, even if another voter stops responding.
-            let is_still_joining =
-                || running.awaits_health() || (!self.settings.non_voting && running.awaits_vote());
+            let is_still_joining = || {
+                running.awaits_health()
+                    || (!self.settings.non_voting && running.awaits_vote())
+                    || running.running_outdated_member().is_some()
+            };
             running.inference.ready() && (self.ready() || !is_still_joining())
         };
         let ready = !self.is_leaving() && self.running.get().is_some_and(can_answer);

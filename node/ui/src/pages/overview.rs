@@ -186,6 +186,7 @@ fn state_label(finding: &Finding) -> (Tone, &'static str) {
         "alert" => (Tone::Error, "firing"),
         "nodeDown" => (Tone::Error, "down"),
         "linkDown" => (Tone::Error, "link down"),
+        "nodeTooOld" => (Tone::Error, "too old"),
         "quorumLost" => (Tone::Error, "no quorum"),
         "rolloutHeld" => (Tone::Waits, "waiting"),
         "alertCannotFire" => (Tone::Waits, "inactive"),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use starling_connectors::contacts::message::Severity;
 use starling_control::catalog::KINDS;
-use starling_domain::{Model, NodeId, State};
+use starling_domain::{Member, Model, NodeId, State};
 use starling_engine::InferError;
 use starling_monitoring::alerts::readings::EvaluationContext;
 use starling_monitoring::alerts::{ObjectRef, Problem, Signal, findings};
@@ -27,7 +27,7 @@ use crate::servers::admin::release_checks::rollback;
 use crate::servers::admin::{Caller, lists};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::auth::scope::Scope;
-use crate::servers::node::RunningNode;
+use crate::servers::node::{RunningNode, outdated_members};
 
 /// Longest wait for a response from the leader.
 pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -110,6 +110,7 @@ async fn survey(
     let received = known.unwrap_or_default();
     findings.extend(rollback_problems(running, &state, received, (models, only)).await);
     findings.extend(broken_links(running));
+    findings.extend(outdated_members(&state).map(|member| too_old_finding(member)));
     if state.members.iter().count() == 1 {
         findings.extend(other_cluster(running).await);
     }
@@ -195,6 +196,16 @@ fn broken_links(running: &RunningNode) -> Vec<Problem> {
     };
     let links = running.peers.health().borrow().broken_links.clone();
     links.iter().map(finding).collect()
+}
+
+fn too_old_finding(member: &Member) -> Problem {
+    let id = member.node_id;
+    let reason = format!(
+        "it last ran feature level {}, so the cluster refuses changes; start it with this release, or run `starling node remove {id}`",
+        member.max_feature_level
+    );
+    Problem::new("nodeTooOld", ObjectRef::Node(id), reason, format!("starling describe node {id}"))
+        .with_severity(Severity::Critical)
 }
 
 fn reported_unix_us(node: NodeId, reports: &[NodeReport]) -> Option<u64> {
