@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_domain::{FeatureLevel, LogIndex, ModelName, Resource, ResourceName, State};
+use starling_domain::{LogIndex, ModelName, Resource, ResourceName, State};
 use starling_jobs::Job;
 use starling_resources::document::spec_of;
 use starling_resources::locations::{check_team_location, is_within, locations_overlap};
 use starling_resources::signals::{Monitored, Probe, Signal};
-use starling_resources::tokens::{Role, TEAMS_SINCE};
+use starling_resources::tokens::Role;
 use starling_resources::{FieldError, Kind, Subject, all_of};
 
 /// Maximum length of each list.
@@ -236,7 +236,6 @@ impl Monitored for Team {
 impl Kind for Team {
     const NAME: &'static str = "Team";
     const PLURAL: &'static str = "teams";
-    const SINCE: FeatureLevel = TEAMS_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         let lengths = [
@@ -289,6 +288,7 @@ impl Kind for Team {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
+    use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
     use starling_domain::resources::Expected;
     use starling_domain::{Command, ResourceCommand, ResourceKey};
 
@@ -331,15 +331,19 @@ mod tests {
     fn the_later_of_two_stored_teams_loses_the_prefixes_that_overlap() {
         for (earlier, later) in [("risk-*", "risk-eu-*"), ("risk-eu-*", "risk-*")] {
             let mut cluster = TestState::default();
-            cluster.raise(TEAMS_SINCE.get());
+            cluster.raise(FEATURE_LEVEL_SUPPORTED.get());
             for (name, models) in [("b", vec![earlier]), ("a", vec!["eta-*", later])] {
                 let key = ResourceKey { kind: "Team".parse().unwrap(), name: name.parse().unwrap() };
                 let document = json!({
                     "apiVersion": "starling/v1", "kind": "Team", "metadata": { "name": name }, "spec": { "models": models }
                 });
                 let document = document.to_string().into();
-                let put =
-                    ResourceCommand::Put { key, document, needs: TEAMS_SINCE, expected: Expected::Anything };
+                let put = ResourceCommand::Put {
+                    key,
+                    document,
+                    needs: FEATURE_LEVEL_SUPPORTED,
+                    expected: Expected::Anything,
+                };
                 cluster.apply(Command::Resource(put));
             }
 

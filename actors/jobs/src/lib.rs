@@ -46,7 +46,6 @@ use jiff::tz::TimeZone;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_domain::models::OutputClasses;
-use starling_domain::resources::{ATOMIC_DETAILS_SINCE, RESOURCES_SINCE};
 use starling_domain::{FeatureLevel, ModelName, State, VersionRef};
 use starling_resources::csv::Csv;
 use starling_resources::duration::ManifestDuration;
@@ -65,17 +64,12 @@ pub use self::topic::{check_source, check_target};
 /// The keywords that `start` accepts besides a timestamp.
 const START_KEYWORDS: [&str; 3] = ["earliest", "latest", "committed"];
 const BAD_ROWS_MAX: u64 = 1_000;
-/// The feature level of the `onOutage`, `params` and `scores` fields.
-const ON_OUTAGE_SINCE: FeatureLevel = FeatureLevel::new(16);
 /// From this level on, a job can write to partitions of a table. A plan also stores where the output goes, and a run
 /// whose plan is outdated is replaced by a new run.
 pub const PARTITIONS_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// From this level on, a plan stores the types of the output columns, and the table of bad rows records the output
 /// partition of each row.
 const OUTPUT_TYPES_SINCE: FeatureLevel = FeatureLevel::new(19);
-const CAPTURE_SINCE: FeatureLevel = FeatureLevel::new(14);
-/// The feature level of the fields in [`Job::nightly_fields`].
-const NIGHTLY_SINCE: FeatureLevel = FeatureLevel::new(20);
 
 /// Batch or stream inference: scores rows with a model, and writes the predictions to a folder, table or
 /// topic.
@@ -351,18 +345,6 @@ impl Job {
         self.capture == Some(true) && !self.is_stream()
     }
 
-    /// The fields of batch jobs that need [`NIGHTLY_SINCE`], each with whether it is set.
-    fn nightly_fields(&self) -> [(&'static str, bool); 6] {
-        [
-            ("replayForGates", self.replay_for_gates.is_some()),
-            ("outputs", self.outputs.is_some()),
-            ("versionColumn", self.version_column.is_some()),
-            ("timeColumn", self.time_column.is_some()),
-            ("timeOffset", self.time_offset.is_some()),
-            ("eventTime", self.event_time.is_some()),
-        ]
-    }
-
     /// Addresses that a node must be able to use for this job.
     fn locations(&self) -> impl Iterator<Item = String> {
         self.from.all().into_iter().chain([self.to.clone()])
@@ -484,9 +466,15 @@ impl Job {
             ("write", self.write.is_some_and(|write| write != Write::Append)),
             ("format", self.format.is_some()),
             ("partitionBy", self.partition_by.is_some()),
+            ("replayForGates", self.replay_for_gates.is_some()),
+            ("outputs", self.outputs.is_some()),
+            ("versionColumn", self.version_column.is_some()),
+            ("timeColumn", self.time_column.is_some()),
+            ("timeOffset", self.time_offset.is_some()),
+            ("eventTime", self.event_time.is_some()),
         ];
 
-        match batch_fields.into_iter().chain(self.nightly_fields()).find(|(_, is_specified)| *is_specified) {
+        match batch_fields.into_iter().find(|(_, is_specified)| *is_specified) {
             Some((field, _)) => Err(invalid(field, "does not apply to topics")),
             None => Ok(()),
         }
@@ -534,7 +522,6 @@ impl Job {
 impl Kind for Job {
     const NAME: &'static str = "Job";
     const PLURAL: &'static str = "jobs";
-    const SINCE: FeatureLevel = RESOURCES_SINCE;
     const HAS_FINALIZER: bool = true;
 
     fn check(&self) -> Result<(), FieldError> {
@@ -644,26 +631,6 @@ impl Kind for Job {
             }
         }
         Ok(())
-    }
-
-    /// The feature level that the cluster needs for the newest feature that this job uses.
-    fn needs(&self) -> FeatureLevel {
-        if self.nightly_fields().iter().any(|(_, is_specified)| *is_specified) {
-            NIGHTLY_SINCE
-        } else if self.partition_by.is_some()
-            || self.locations().any(|it| locations::has_table_partition(&it))
-        {
-            PARTITIONS_SINCE
-        } else if self.placeholders.is_some() {
-            // `placeholders` was introduced at the same feature level as atomic updates of details.
-            ATOMIC_DETAILS_SINCE
-        } else if self.on_outage.is_some() || self.params.is_some() || self.scores.is_some() {
-            ON_OUTAGE_SINCE
-        } else if self.capture.is_some() {
-            CAPTURE_SINCE
-        } else {
-            Self::SINCE
-        }
     }
 
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {

@@ -3,8 +3,7 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_domain::{FeatureLevel, State};
-use starling_engine::remote::RAW_BODIES_SINCE;
+use starling_domain::State;
 use starling_serving::request_schema::declared::ENVELOPE_KIND;
 
 use crate::signals::{Monitored, Probe, Signal};
@@ -30,7 +29,6 @@ impl Monitored for Envelope {
 impl Kind for Envelope {
     const NAME: &'static str = ENVELOPE_KIND;
     const PLURAL: &'static str = "envelopes";
-    const SINCE: FeatureLevel = RAW_BODIES_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         let is_path = |path: &String| {

@@ -6,6 +6,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::{FeatureLevel, KindName, Resource, State};
 
 use super::document::{API_VERSION, Manifest, Metadata};
@@ -39,8 +40,6 @@ pub trait Kind: DeserializeOwned + JsonSchema + Monitored {
     const NAME: &'static str;
     /// Plural for `starling get`, such as `contacts`.
     const PLURAL: &'static str;
-    /// Feature level that introduced the kind.
-    const SINCE: FeatureLevel;
     /// Whether the controller has to end some work before a resource can be deleted.
     const HAS_FINALIZER: bool = false;
     /// The fields of the `spec` that also accept an alias, by their original names, under which they are stored.
@@ -57,7 +56,7 @@ pub trait Kind: DeserializeOwned + JsonSchema + Monitored {
 
     /// Feature level that every node must support to read this `spec`.
     fn needs(&self) -> FeatureLevel {
-        Self::SINCE
+        FEATURE_LEVEL_MIN
     }
 }
 

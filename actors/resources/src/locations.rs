@@ -52,10 +52,6 @@ pub fn check_filled(address: &str, is_written: bool) -> Result<(), &'static str>
     }
 }
 
-pub fn has_table_partition(address: &str) -> bool {
-    table_and_partition(address).is_some_and(|(_, mut partition)| partition.next().is_some())
-}
-
 /// `None` unless it is the address of a table in a database.
 fn table_and_partition(address: &str) -> Option<(&str, impl Iterator<Item = &str>)> {
     let path = address.strip_prefix(DATABASE)?.split('?').next()?;

@@ -2,8 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_domain::{FeatureLevel, State};
-use starling_engine::mlserver::MLSERVER_SINCE;
+use starling_domain::State;
 use starling_serving::mlserver::{PREDICT, is_known_output};
 use starling_serving::request_schema::declared::MLSERVER_KIND;
 
@@ -25,7 +24,6 @@ impl Monitored for MlServer {
 impl Kind for MlServer {
     const NAME: &'static str = MLSERVER_KIND;
     const PLURAL: &'static str = "mlservers";
-    const SINCE: FeatureLevel = MLSERVER_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         if self.output.as_deref().is_none_or(is_known_output) {

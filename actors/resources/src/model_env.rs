@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use starling_domain::{FeatureLevel, State};
+use starling_domain::State;
 use starling_engine::is_reserved_variable;
 use starling_serving::request_schema::declared::ENV_KIND;
 
@@ -53,7 +53,6 @@ impl Monitored for Env {
 impl Kind for Env {
     const NAME: &'static str = ENV_KIND;
     const PLURAL: &'static str = "envs";
-    const SINCE: FeatureLevel = FeatureLevel::new(20);
 
     fn check(&self) -> Result<(), FieldError> {
         if self.0.len() > VARIABLES_MAX {

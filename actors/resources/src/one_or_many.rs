@@ -27,8 +27,4 @@ impl OneOrMany {
     pub fn all(&self) -> Vec<String> {
         self.as_slice().to_vec()
     }
-
-    pub fn is_list(&self) -> bool {
-        matches!(self.0, Strings::Many(_))
-    }
 }

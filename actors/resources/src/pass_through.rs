@@ -4,13 +4,12 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::models::TENSOR_NAME_BYTES_MAX;
-use starling_domain::{FeatureLevel, Model, State};
+use starling_domain::{Model, State};
 use starling_serving::request_schema::declared::PASS_THROUGH_KIND;
 
 use crate::signals::{Monitored, Probe, Signal};
 use crate::{FieldError, Kind, Subject};
 
-pub const PASS_THROUGH_SINCE: FeatureLevel = FeatureLevel::new(14);
 /// Maximum number of pass-through fields of a model. Each is a column of the inference log.
 const FIELDS_MAX: usize = 64;
 
@@ -43,7 +42,6 @@ impl Monitored for PassThrough {
 impl Kind for PassThrough {
     const NAME: &'static str = PASS_THROUGH_KIND;
     const PLURAL: &'static str = "passthroughs";
-    const SINCE: FeatureLevel = PASS_THROUGH_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         if self.fields.len() > FIELDS_MAX {

@@ -6,8 +6,7 @@
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::models::OutputClasses;
-use starling_domain::rollouts::CLICKS_SINCE;
-use starling_domain::{FeatureLevel, Signature, State};
+use starling_domain::{Signature, State};
 use starling_serving::request_schema::ranking::{RANKING_KIND, RankRules, RankScoreError};
 use starling_serving::request_schema::{RequestSchema, declared};
 
@@ -92,7 +91,6 @@ impl Monitored for Ranking {
 impl Kind for Ranking {
     const NAME: &'static str = RANKING_KIND;
     const PLURAL: &'static str = "rankings";
-    const SINCE: FeatureLevel = CLICKS_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         // The item field must also be a valid pass-through field.

@@ -9,16 +9,12 @@ use rand::Rng;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
-use starling_domain::models::OTHER_ENGINES_SINCE;
-use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, ResourceName, State};
+use starling_domain::{ResourceName, State};
 use starling_raft::peers::secret::ClusterSecret;
 
 pub use self::expiry::token_status;
 use crate::{FieldError, Kind, Subject};
 
-/// The feature level of teams, and of tokens that name one.
-pub const TEAMS_SINCE: FeatureLevel = FeatureLevel::new(20);
 /// Begins every token.
 pub const PREFIX: &str = "stl_";
 const RANDOM_CHARACTERS: usize = 30;
@@ -92,7 +88,6 @@ impl Token {
 impl Kind for Token {
     const NAME: &'static str = "Token";
     const PLURAL: &'static str = "tokens";
-    const SINCE: FeatureLevel = RESOURCES_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         let is_hash = self.sha256.len() == 64 && self.sha256.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -148,16 +143,6 @@ impl Kind for Token {
             _ => "",
         };
         format!("{}{code}{models}{until}", self.role)
-    }
-
-    fn needs(&self) -> FeatureLevel {
-        if self.team.is_some() {
-            TEAMS_SINCE
-        } else if self.code.is_some() {
-            OTHER_ENGINES_SINCE
-        } else {
-            Self::SINCE
-        }
     }
 }
 
@@ -226,16 +211,16 @@ mod tests {
 
     #[test]
     fn only_admins_and_tokens_with_the_permission_may_push_code() {
-        for (role, code, may_push_code, summary, needs) in [
-            ("deployer", json!(null), false, "deployer", 8),
-            ("deployer", json!(true), true, "deployer with code", 10),
-            ("admin", json!(null), true, "admin", 8),
-            ("admin", json!(false), false, "admin without code", 10),
+        for (role, code, may_push_code, summary) in [
+            ("deployer", json!(null), false, "deployer"),
+            ("deployer", json!(true), true, "deployer with code"),
+            ("admin", json!(null), true, "admin"),
+            ("admin", json!(false), false, "admin without code"),
         ] {
             let spec = json!({ "role": role, "sha256": "0".repeat(64), "code": code });
             let token: Token = serde_json::from_value(spec).unwrap();
-            let found = (token.may_push_code(), token.summary(), token.needs());
-            assert_eq!(found, (may_push_code, summary.to_owned(), FeatureLevel::new(needs)), "{role} {code}");
+            let found = (token.may_push_code(), token.summary());
+            assert_eq!(found, (may_push_code, summary.to_owned()), "{role} {code}");
             assert!(token.check().is_ok());
         }
     }

@@ -29,8 +29,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 pub use signature::Webhook;
 pub use slack::Slack;
-use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, State};
+use starling_domain::State;
 use starling_resources::document::spec_of;
 use starling_resources::{FieldError, Kind, Secret, SecretError, Subject, all_of};
 
@@ -57,7 +56,6 @@ pub enum Contact {
 impl Kind for Contact {
     const NAME: &'static str = "Contact";
     const PLURAL: &'static str = "contacts";
-    const SINCE: FeatureLevel = RESOURCES_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         match self {

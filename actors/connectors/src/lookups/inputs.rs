@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 use starling_domain::models::DataType;
-use starling_domain::{FeatureLevel, Resource, State};
+use starling_domain::{Resource, State};
 use starling_resources::document::spec_of;
 use starling_resources::duration::ManifestDuration;
 use starling_resources::reader::present;
@@ -22,10 +22,7 @@ use starling_serving::request_schema::bindings::INPUTS_KIND;
 use starling_tensors::stored_values::{InputBuilder, text_of};
 
 use super::Lookup;
-use super::spec::LOOKUPS_SINCE;
 
-/// The feature level from which a binding may have `default: null`.
-const NULL_DEFAULT_SINCE: FeatureLevel = FeatureLevel::new(16);
 const BINDINGS_MAX: usize = 1_000;
 /// Maximum number of lookups for one model. Each of them adds a call to a store to every request.
 const LOOKUPS_MAX: usize = 8;
@@ -183,7 +180,6 @@ fn unusable_bindings(cluster: &ClusterView<'_>) -> Vec<Reading> {
 impl Kind for Inputs {
     const NAME: &'static str = INPUTS_KIND;
     const PLURAL: &'static str = "inputs";
-    const SINCE: FeatureLevel = LOOKUPS_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         if self.0.len() > BINDINGS_MAX || self.lookups().len() > LOOKUPS_MAX {
@@ -202,11 +198,6 @@ impl Kind for Inputs {
             return Err(FieldError::new(format!("spec.{input}.{field}"), problem));
         }
         Ok(())
-    }
-
-    fn needs(&self) -> FeatureLevel {
-        let has_null = self.0.values().any(|binding| binding.default == Some(Value::Null));
-        if has_null { NULL_DEFAULT_SINCE } else { Self::SINCE }
     }
 
     fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {

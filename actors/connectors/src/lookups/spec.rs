@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_domain::{FeatureLevel, State};
+use starling_domain::State;
 use starling_resources::connection::{Address, Tls};
 use starling_resources::duration::ManifestDuration;
 use starling_resources::units::parse_bytes;
@@ -13,10 +13,6 @@ use starling_resources::{FieldError, Kind, OneOrMany, Secret, Subject};
 use starling_serving::request_schema::bindings::LOOKUP_KIND;
 use starling_serving::request_schema::key_template::KeyTemplate;
 
-pub(super) const LOOKUPS_SINCE: FeatureLevel = FeatureLevel::new(14);
-/// Older nodes know neither `requestData` nor `sentinel`.
-const REQUEST_DATA_AND_SENTINEL_SINCE: FeatureLevel = FeatureLevel::new(16);
-const ADDRESSES_SINCE: FeatureLevel = FeatureLevel::new(17);
 const REQUEST_DATA_MAX: usize = 100;
 pub(super) const DEADLINE_MAX: Duration = Duration::from_secs(5);
 const DEFAULT_DEADLINE: Duration = Duration::from_millis(100);
@@ -182,7 +178,6 @@ impl Lookup {
 impl Kind for Lookup {
     const NAME: &'static str = LOOKUP_KIND;
     const PLURAL: &'static str = "lookups";
-    const SINCE: FeatureLevel = LOOKUPS_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         // Check the store's settings. `key_path` is the setting that names its key fields, for the error below.
@@ -233,15 +228,6 @@ impl Kind for Lookup {
         }
 
         self.tls.as_ref().map_or(Ok(()), Tls::check)
-    }
-
-    fn needs(&self) -> FeatureLevel {
-        if self.redis.as_ref().is_some_and(|redis| redis.addresses.is_some()) {
-            return ADDRESSES_SINCE;
-        }
-        let has_request_data = self.feast.as_ref().is_some_and(|feast| feast.request_data.is_some());
-        let has_sentinel = self.redis.as_ref().is_some_and(|redis| redis.sentinel.is_some());
-        if has_request_data || has_sentinel { REQUEST_DATA_AND_SENTINEL_SINCE } else { Self::SINCE }
     }
 
     fn subject(name: &str, _: Option<Self>, state: &State) -> Subject {

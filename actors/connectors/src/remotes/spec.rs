@@ -8,10 +8,8 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::resources::name_for_version;
-use starling_domain::{FeatureLevel, ModelName, Resource, State};
-use starling_engine::mlserver::MLSERVER_SINCE;
+use starling_domain::{ModelName, Resource, State};
 use starling_engine::remote::contract::Contract;
-use starling_engine::remote::{RAW_BODIES_SINCE, REMOTES_SINCE};
 use starling_resources::connection::{Address, Tls};
 use starling_resources::document::spec_of;
 use starling_resources::duration::ManifestDuration;
@@ -145,7 +143,6 @@ impl Remote {
 impl Kind for Remote {
     const NAME: &'static str = "Remote";
     const PLURAL: &'static str = "remotes";
-    const SINCE: FeatureLevel = REMOTES_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         let invalid = |field: &str, problem: String| Err(FieldError::new(format!("spec.{field}"), problem));
@@ -210,14 +207,6 @@ impl Kind for Remote {
         }
 
         self.tls.as_ref().map_or(Ok(()), Tls::check)
-    }
-
-    fn needs(&self) -> FeatureLevel {
-        match self.format {
-            Format::Json => RAW_BODIES_SINCE,
-            Format::MlServer => MLSERVER_SINCE,
-            _ => Self::SINCE,
-        }
     }
 
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {

@@ -34,8 +34,7 @@ use serde::Deserialize;
 use starling_connectors::contacts::address::Address;
 use starling_connectors::contacts::{Webhook, github};
 use starling_connectors::sources::{ModelSource, has_credentials, without_secrets};
-use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, ModelName, ResourceName, State};
+use starling_domain::{ModelName, ResourceName, State};
 use starling_jobs::schedule::{self, Schedule};
 use starling_resources::duration::ManifestDuration;
 use starling_resources::suggestions::did_you_mean;
@@ -56,10 +55,6 @@ const DEFAULT_EVERY: Duration = Duration::from_mins(1);
 const EVERY_MIN: Duration = Duration::from_secs(1);
 /// GitHub's limit on the number of workflow inputs.
 const INPUTS_MAX: usize = 25;
-/// The feature level that introduced webhook filters, more variable names in `secrets`, and source addresses in the
-/// native syntax of MLflow (`models:/...`) and Hugging Face (`hf://...`).
-const FILTERS_SINCE: FeatureLevel = FeatureLevel::new(13);
-const SCHEDULES_SINCE: FeatureLevel = FeatureLevel::new(20);
 
 /// Pushes and rolls out a model, or calls another service, when an event occurs.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
@@ -323,7 +318,6 @@ impl Workflow {
 impl Kind for Automation {
     const NAME: &'static str = "Automation";
     const PLURAL: &'static str = "automations";
-    const SINCE: FeatureLevel = RESOURCES_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         self.when.check()?;
@@ -357,21 +351,6 @@ impl Kind for Automation {
 
     fn summary(&self) -> String {
         format!("{}: {}", self.when.describe(), self.action.describe())
-    }
-
-    /// The lowest feature level at which nodes understand everything that this automation uses.
-    fn needs(&self) -> FeatureLevel {
-        if self.when.schedule.is_some() {
-            return SCHEDULES_SINCE;
-        }
-
-        let source = self.source().unwrap_or_default();
-        let has_new_form =
-            ["models:", "mlflow:models:/", "hf://"].iter().any(|form| source.starts_with(form))
-                || (source.starts_with("hf:") && (source.contains("@refs/") || source.contains('%')));
-        let has_filter = self.when.webhook.as_ref().is_some_and(WebhookTrigger::has_filter);
-        let has_new_variable = self.secrets.keys().any(|name| secrets::is_new(name));
-        if has_new_form || has_filter || has_new_variable { FILTERS_SINCE } else { Self::SINCE }
     }
 }
 

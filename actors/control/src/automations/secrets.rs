@@ -18,8 +18,6 @@ pub(super) const VARIABLES: [&str; 11] = [
     "MLFLOW_TRACKING_CLIENT_CERT_PATH",
     "MLFLOW_WORKSPACE",
 ];
-/// Earlier releases know only this many of the variables, and would ignore the others.
-const RELEASED_VARIABLES: usize = 7;
 const TRACKING_URI: &str = "MLFLOW_TRACKING_URI";
 const TRACKING_TOKEN: &str = "MLFLOW_TRACKING_TOKEN";
 const REGISTRY_URI: &str = "MLFLOW_REGISTRY_URI";
@@ -36,11 +34,6 @@ const TRACKING_SETTINGS: [&str; 6] = [
     "MLFLOW_WORKSPACE",
 ];
 const HUB_TOKENS: [&str; 4] = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_TOKEN_PATH", "HF_HOME"];
-
-/// Whether earlier releases would ignore this variable.
-pub(super) fn is_new(variable: &str) -> bool {
-    VARIABLES[RELEASED_VARIABLES..].contains(&variable)
-}
 
 /// Overlays the node's `environment` with the automation's `secrets`. If the secrets name another server, the node's
 /// credentials for that service are removed first. So are node settings that would override a token in the secrets.

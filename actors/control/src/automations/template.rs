@@ -6,9 +6,8 @@ use std::convert::Infallible;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::rollouts::{RolloutSpec, check_plan};
-use starling_domain::{FeatureLevel, ModelName, Ordinal, State, VersionLabel};
+use starling_domain::{ModelName, Ordinal, State, VersionLabel};
 use starling_resources::signals::{Monitored, Probe, Signal};
 use starling_resources::{FieldError, Kind, Subject};
 use starling_rollouts::manifest::reader;
@@ -84,7 +83,6 @@ impl Monitored for Template {
 impl Kind for Template {
     const NAME: &'static str = "Template";
     const PLURAL: &'static str = "templates";
-    const SINCE: FeatureLevel = RESOURCES_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         check_plan(&self.example()?).map_err(|(path, problem)| {

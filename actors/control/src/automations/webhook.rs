@@ -138,11 +138,7 @@ fn deliveries(automation: &Resource) -> Vec<String> {
     detail.and_then(|detail| serde_json::from_str(&detail.text).ok()).unwrap_or_default()
 }
 
-impl WebhookTrigger {
-    pub(super) fn has_filter(&self) -> bool {
-        !(self.events.is_empty() && self.workflows.is_empty() && self.branches.is_empty())
-    }
-}
+impl WebhookTrigger {}
 
 #[cfg(test)]
 mod tests {

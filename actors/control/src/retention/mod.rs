@@ -9,7 +9,7 @@ mod tests;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::models::VERSIONS_PER_MODEL_MAX;
-use starling_domain::{FeatureLevel, State, VersionLabel};
+use starling_domain::{State, VersionLabel};
 use starling_resources::signals::{Monitored, Probe, Signal};
 use starling_resources::{FieldError, Kind, Subject};
 
@@ -37,7 +37,6 @@ impl Monitored for VersionRetention {
 impl Kind for VersionRetention {
     const NAME: &'static str = "VersionRetention";
     const PLURAL: &'static str = "versionretentions";
-    const SINCE: FeatureLevel = FeatureLevel::new(18);
 
     fn check(&self) -> Result<(), FieldError> {
         // If `keep` were the maximum, a model at that limit would refuse new versions, and none would ever be deleted.

@@ -43,8 +43,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 pub use silence::Silence;
 use starling_connectors::contacts::message::Severity;
-use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, Resource, ResourceName, State};
+use starling_domain::{Resource, ResourceName, State};
 use starling_resources::duration::ManifestDuration;
 use starling_resources::signals::Per;
 pub use starling_resources::signals::{ObjectRef, Signal, Unit};
@@ -53,8 +52,6 @@ pub use values::values;
 
 use self::episode::{AlertState, Episode};
 
-/// The feature level that introduced the `quality` settings of models, and the signals that measure model quality.
-pub(crate) const QUALITY_SINCE: FeatureLevel = FeatureLevel::new(14);
 const CONTACTS_MAX: usize = 10;
 const RUNBOOK_CHARACTERS_MAX: usize = 1_000;
 const DEFAULT_REPEAT: Duration = Duration::from_hours(4);
@@ -107,7 +104,6 @@ fn model_in(only: &str) -> Option<&str> {
 impl Kind for Alert {
     const NAME: &'static str = "Alert";
     const PLURAL: &'static str = "alerts";
-    const SINCE: FeatureLevel = RESOURCES_SINCE;
     const HAS_FINALIZER: bool = true;
 
     fn check(&self) -> Result<(), FieldError> {
@@ -139,28 +135,6 @@ impl Kind for Alert {
 
     fn summary(&self) -> String {
         self.when.read().map(|condition| condition.describe()).unwrap_or_default()
-    }
-
-    /// The feature level that introduced the alert's signal. Nodes below that level cannot read the alert.
-    fn needs(&self) -> FeatureLevel {
-        match self.when.read().map(|condition| condition.signal) {
-            Ok(
-                Signal::NonFiniteRatio
-                | Signal::DeclinedRatio
-                | Signal::AveragePrecision
-                | Signal::Mape
-                | Signal::R2,
-            ) => FeatureLevel::new(16),
-            Ok(Signal::Ndcg | Signal::Mrr | Signal::HitRate) => starling_domain::rollouts::CLICKS_SINCE,
-            Ok(Signal::CustomMetric) => starling_domain::rollouts::CUSTOM_METRICS_SINCE,
-            Ok(signal) if signal.is_usage() => FeatureLevel::new(20),
-            Ok(Signal::PredictionDrift) => FeatureLevel::new(19),
-            Ok(Signal::JobDatesMissing) => FeatureLevel::new(18),
-            Ok(Signal::AutomationFailing) => FeatureLevel::new(13),
-            Ok(signal) if signal.per() == [Per::Lookup] => FeatureLevel::new(14),
-            Ok(signal) if signal.is_quality_metric() || signal == Signal::QualityFailing => QUALITY_SINCE,
-            _ => Self::SINCE,
-        }
     }
 }
 

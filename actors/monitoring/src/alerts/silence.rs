@@ -5,8 +5,7 @@ use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, ResourceName, State};
+use starling_domain::{ResourceName, State};
 use starling_resources::document::API_VERSION;
 use starling_resources::signals::{Monitored, Probe, Signal, name_of};
 use starling_resources::{FieldError, Kind, Subject};
@@ -94,7 +93,6 @@ impl Monitored for Silence {
 impl Kind for Silence {
     const NAME: &'static str = "Silence";
     const PLURAL: &'static str = "silences";
-    const SINCE: FeatureLevel = RESOURCES_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         let until = self.until.parse::<Timestamp>().map(drop);

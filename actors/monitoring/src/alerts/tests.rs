@@ -449,7 +449,7 @@ fn a_quality_alert_needs_the_entire_interval_and_survives_a_missing_measurement(
     let put = ResourceCommand::Put {
         key,
         document: "{}".into(),
-        needs: QUALITY_SINCE,
+        needs: FEATURE_LEVEL_SUPPORTED,
         expected: Expected::Anything,
     };
     world.cluster.apply(Command::Resource(put));

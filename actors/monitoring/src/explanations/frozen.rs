@@ -104,9 +104,9 @@ mod tests {
     use starling_domain::resources::Expected;
     use starling_domain::{Command, ResourceCommand, ResourceKey};
 
-    use super::super::FACTORS_SINCE;
     use super::*;
     use crate::test_states::TestState;
+    use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 
     fn declared(cluster: &TestState) -> Arc<Resource> {
         let kind = "Factors".parse().unwrap();
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn a_version_keeps_its_background_until_the_query_changes_or_it_is_deleted() {
         let mut cluster = TestState::default();
-        cluster.raise(FACTORS_SINCE.get());
+        cluster.raise(FEATURE_LEVEL_SUPPORTED.get());
         for _ in 0..2 {
             let version = cluster.register("churn");
             cluster.ready("churn", version);
@@ -134,7 +134,7 @@ mod tests {
         cluster.apply(Command::Resource(ResourceCommand::Put {
             key,
             document,
-            needs: FACTORS_SINCE,
+            needs: FEATURE_LEVEL_SUPPORTED,
             expected,
         }));
         let factors = |background: &str| -> Factors {

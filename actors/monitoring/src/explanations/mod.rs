@@ -11,15 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_domain::{FeatureLevel, State};
+use starling_domain::State;
 use starling_engine::explanations::{FactorOptions, FactorSign};
 use starling_resources::reader::present;
 use starling_resources::signals::{Monitored, Probe, Signal};
 use starling_resources::{FieldError, Kind, Subject};
 
-pub const FACTORS_SINCE: FeatureLevel = FeatureLevel::new(10);
-/// The feature level that introduced `output`, `class` and `direction`, which select the target of an explanation.
-const TARGET_SINCE: FeatureLevel = FeatureLevel::new(13);
 /// The largest allowed value of [`Factors::top`].
 pub const TOP_MAX: u32 = 100;
 
@@ -102,7 +99,6 @@ impl Monitored for Factors {
 impl Kind for Factors {
     const NAME: &'static str = "Factors";
     const PLURAL: &'static str = "factors";
-    const SINCE: FeatureLevel = FACTORS_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         if !(1..=TOP_MAX).contains(&self.top) {
@@ -139,12 +135,6 @@ impl Kind for Factors {
         let output = output.map(|output| format!(" of {output}")).unwrap_or_default();
         let class = class.map(|class| format!(" for class {class}")).unwrap_or_default();
         format!("top {}{sign} SHAP values{output}{class}; background data: {}", self.top, self.background)
-    }
-
-    /// The lowest feature level at which nodes can read this resource.
-    fn needs(&self) -> FeatureLevel {
-        let has_target = self.output.is_some() || self.class.is_some() || self.direction.is_some();
-        if has_target { TARGET_SINCE } else { Self::SINCE }
     }
 }
 
@@ -183,13 +173,12 @@ mod tests {
     }
 
     #[test]
-    fn a_document_that_older_nodes_cannot_read_waits_for_the_upgrade() {
+    fn the_fields_of_the_target_take_a_value_but_no_null() {
         let read = |field: &str, value: serde_json::Value| {
             serde_json::from_value::<Factors>(json!({ "background": "SELECT * FROM churn", field: value }))
         };
-        assert_eq!(read("top", json!(3)).unwrap().needs(), FACTORS_SINCE);
         for (field, value) in [("output", json!("risk")), ("class", json!(0)), ("direction", json!("both"))] {
-            assert_eq!(read(field, value).unwrap().needs(), TARGET_SINCE, "{field}");
+            assert!(read(field, value).is_ok(), "{field}");
             assert!(read(field, json!(null)).is_err(), "{field}");
         }
         let summary = read("direction", json!("negative")).unwrap().summary();

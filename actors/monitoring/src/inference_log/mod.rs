@@ -46,8 +46,7 @@ pub use peers::PeerRecordService;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::handover::LOGGING_KIND;
-use starling_domain::resources::RESOURCES_SINCE;
-use starling_domain::{FeatureLevel, PartsPerMillion, State};
+use starling_domain::{PartsPerMillion, State};
 use starling_resources::aliases::with_aliases;
 use starling_resources::duration::ManifestDuration;
 use starling_resources::signals::Unit;
@@ -136,7 +135,6 @@ impl Capture {
 impl Kind for Capture {
     const NAME: &'static str = LOGGING_KIND;
     const PLURAL: &'static str = "captures";
-    const SINCE: FeatureLevel = RESOURCES_SINCE;
     const ALIASED: &'static [&'static str] = &["keep"];
 
     fn check(&self) -> Result<(), FieldError> {

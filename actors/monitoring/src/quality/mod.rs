@@ -25,8 +25,7 @@ use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use starling_domain::rollouts::CUSTOM_METRICS_SINCE;
-use starling_domain::{FeatureLevel, ResourceKey, State};
+use starling_domain::{ResourceKey, State};
 use starling_resources::csv::Csv;
 use starling_resources::document::spec_of;
 use starling_resources::duration::ManifestDuration;
@@ -36,11 +35,8 @@ use starling_resources::{FieldError, Kind, OneOrMany, Subject};
 use starling_statistics::quality::{LabelTable, Pick, QualityQuery, Task};
 
 use self::custom::CustomMetricSpec;
-use crate::alerts::QUALITY_SINCE;
 use crate::explanations::ClassLabel;
 
-/// Older nodes know neither `unit` and `categorical`, nor keys of several fields, nor the options for reading labels.
-const JOIN_SETTINGS_SINCE: FeatureLevel = FeatureLevel::new(16);
 const SEGMENTS_MAX: usize = 8;
 const KEY_FIELDS_MAX: usize = 8;
 const FEEDBACK: &str = "feedback";
@@ -335,7 +331,6 @@ fn invalid(field: &str, problem: impl Into<String>) -> FieldError {
 impl Kind for Quality {
     const NAME: &'static str = "Quality";
     const PLURAL: &'static str = "qualities";
-    const SINCE: FeatureLevel = QUALITY_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         self.check_custom_metrics()?;
@@ -389,29 +384,6 @@ impl Kind for Quality {
         }
     }
 
-    fn needs(&self) -> FeatureLevel {
-        if !self.custom_metrics.is_empty() {
-            return CUSTOM_METRICS_SINCE;
-        }
-        if self.k.is_some() {
-            return Ranking::SINCE;
-        }
-        let uses_join_settings = |table: &LabelSource| {
-            let has_lists = [&table.by].into_iter().chain(&table.logged_as).any(OneOrMany::is_list);
-            has_lists
-                || table.time_zone.is_some()
-                || table.pick.is_some()
-                || table.csv.is_some()
-                || table.text.is_some()
-        };
-        if self.unit.is_some() || !self.categorical.is_empty() || self.table().is_some_and(uses_join_settings)
-        {
-            JOIN_SETTINGS_SINCE
-        } else {
-            Self::SINCE
-        }
-    }
-
     fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
         Subject::DataOf(Some(name.to_owned()))
     }
@@ -457,19 +429,6 @@ mod tests {
         let mut labels = table("/outcomes.csv");
         labels[field] = value;
         json!({ "labels": labels })
-    }
-
-    #[test]
-    fn only_the_newer_settings_keep_older_nodes_out() {
-        let needs = |spec| serde_json::from_value::<Quality>(spec).unwrap().needs().get();
-        assert_eq!(needs(with("loggedAs", json!("id"))), 14);
-        for spec in [
-            with("by", json!(["id"])),
-            with("text", json!([])),
-            json!({ "labels": "feedback", "unit": "id" }),
-        ] {
-            assert_eq!(needs(spec), 16);
-        }
     }
 
     #[test]

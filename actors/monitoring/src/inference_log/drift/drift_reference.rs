@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use starling_domain::{FeatureLevel, LogIndex, Model, Resource, ResourceKey, State, Version};
+use starling_domain::{LogIndex, Model, Resource, ResourceKey, State, Version};
 use starling_resources::document::{API_VERSION, spec_of};
 use starling_resources::signals::{Monitored, Probe, Signal};
 use starling_resources::{FieldError, Kind, Subject, all_of};
@@ -20,11 +20,6 @@ use starling_statistics::drift::summary::{Bin, Summary};
 
 use crate::inference_log::cases::redacted_inputs;
 
-pub const DRIFT_REFERENCES_SINCE: FeatureLevel = FeatureLevel::new(14);
-/// The feature level for columns that are compared by derived measurements, such as the length of a text.
-pub const MEASUREMENTS_SINCE: FeatureLevel = FeatureLevel::new(17);
-/// The feature level for categories that are stored as digests, and for mean vectors.
-pub const DIGESTS_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// The reason why an input that the inference log drops or hashes is not compared.
 pub const IS_REDACTED: &str = "the inference log drops or hashes this input";
 /// The reason for a column that the user has left out. Stored references have this text, so it must not change.
@@ -293,7 +288,6 @@ impl Monitored for DriftReference {
 impl Kind for DriftReference {
     const NAME: &'static str = "DriftReference";
     const PLURAL: &'static str = "driftreferences";
-    const SINCE: FeatureLevel = DRIFT_REFERENCES_SINCE;
 
     fn check(&self) -> Result<(), FieldError> {
         let invalid = self.columns.iter().find_map(|(name, column)| Some((name, column.problem()?)));
@@ -302,16 +296,6 @@ impl Kind for DriftReference {
                 format!("{problem}; `starling drift {} --reference FILE` writes it again", self.model);
             Err(FieldError::new(format!("spec.columns.{name}"), problem))
         })
-    }
-
-    fn needs(&self) -> FeatureLevel {
-        if self.columns.values().any(|column| !column.hashed.is_empty() || column.mean.is_some()) {
-            DIGESTS_SINCE
-        } else if self.columns.values().any(|column| column.kind.is_some()) {
-            MEASUREMENTS_SINCE
-        } else {
-            Self::SINCE
-        }
     }
 
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {

@@ -1,8 +1,7 @@
 //! Starts, cancels and resumes the runs of a job.
 
 use jiff::Timestamp;
-use starling_domain::resources::ATOMIC_DETAILS_SINCE;
-use starling_domain::{Command, Rejection, Resource, ResourceCommand, State};
+use starling_domain::{Command, Resource, ResourceCommand, State};
 use starling_jobs::run::{CANCELLED_SUFFIX, RunStage, StoredRun, active_run, next_id, runs_of};
 use starling_jobs::start::{self, RunRequest, StartError};
 use starling_jobs::{Job, cancel_run, new_run};
@@ -18,7 +17,6 @@ use tonic::Status;
 use super::writes::{self, AdminWrite};
 use super::{Caller, lists, resource_permissions, resources};
 use crate::servers::Node;
-use crate::servers::errors::propose_status;
 
 /// Maximum number of attempts. Each retry follows a conflict with another change of the job.
 const ATTEMPTS_MAX: usize = 100;
@@ -69,17 +67,16 @@ pub(super) async fn start(
 ) -> Result<StartJobRunResponse, Status> {
     let request = RunRequest { time: time.as_deref(), run_id: run_id.as_deref() };
     let decide = |resource: &Resource, state: &State| {
-        // Older nodes would drop the new fields of the run.
-        let needed = ATOMIC_DETAILS_SINCE;
-        let current = state.cluster.feature_level;
-        if current < needed {
-            return Err(propose_status(&Rejection::FeatureNotEnabled { needed, current }.into()));
-        }
-
         let job =
             spec_of::<Job>(resource).ok_or_else(|| Status::unavailable("this node cannot read the job"))?;
-        let start =
-            start::decide(resource, &job, request, state.resources.details(), current, Timestamp::now());
+        let start = start::decide(
+            resource,
+            &job,
+            request,
+            state.resources.details(),
+            state.cluster.feature_level,
+            Timestamp::now(),
+        );
         let start = start.map_err(|error| match error {
             StartError::Invalid(reason) => Status::invalid_argument(reason),
             StartError::Conflict(reason) => Status::failed_precondition(reason),

@@ -47,8 +47,6 @@ pub struct Formula {
     pub(super) classes: Vec<String>,
     /// The string literals.
     strings: Vec<String>,
-    /// Whether the SQL has a form that nodes below feature level 20 cannot measure.
-    pub has_newer_forms: bool,
 }
 
 impl Formula {
@@ -69,7 +67,6 @@ impl Formula {
             columns: translator.columns,
             classes: translator.classes,
             strings: translator.strings,
-            has_newer_forms: translator.has_newer_forms,
         })
     }
 
@@ -172,7 +169,6 @@ fn is_condition(expr: &Expr) -> bool {
 
 #[derive(Default)]
 struct Translator {
-    has_newer_forms: bool,
     fields: Vec<String>,
     columns: Vec<Column>,
     strings: Vec<String>,
@@ -185,7 +181,6 @@ impl Translator {
     /// Returns what each row adds to the numerator and to the denominator, which an average does not have.
     fn ratio(&mut self, expr: &Expr) -> Result<(Node, Option<Node>), FormulaError> {
         if let Some((operand, factor)) = scaled(expr) {
-            self.has_newer_forms = true;
             let (numerator, denominator) = self.ratio(operand)?;
             return Ok((times(numerator, factor), denominator));
         }
@@ -212,7 +207,6 @@ impl Translator {
             return self.aggregate(expr, &["sum", "count"]);
         };
 
-        self.has_newer_forms = true;
         Ok(times(self.total(operand, is_denominator)?, factor))
     }
 
@@ -223,7 +217,6 @@ impl Translator {
         let call = Expr::Function(function);
         let name = call.to_string().to_lowercase();
         let is_count = name.starts_with("count(");
-        self.has_newer_forms |= is_count || filter.is_some();
 
         let value = match plain_call(&call) {
             None if name == "count(*)" && allowed.contains(&"count") => Node::Literal(Cell::Number(1.0)),
@@ -301,14 +294,12 @@ impl Translator {
                 if *negated { not(any) } else { any }
             }
             Expr::Between { expr, negated, low, high } => {
-                self.has_newer_forms = true;
                 let above = Node::Compare(Ordering::is_ge, self.pair(expr, low)?);
                 let below = Node::Compare(Ordering::is_le, self.pair(expr, high)?);
                 let both = Node::Logic(false, vec![above, below]);
                 if *negated { not(both) } else { both }
             }
             Expr::Cast { .. } => {
-                self.has_newer_forms = true;
                 let Some(operand) = cast_operand(expr) else { return Ok(None) };
                 times(self.node(operand)?, 1.0)
             }
@@ -338,7 +329,6 @@ impl Translator {
             ("least", [_, ..]) => Node::Extreme(Ordering::Less, self.list(&arguments)?),
             ("greatest", [_, ..]) => Node::Extreme(Ordering::Greater, self.list(&arguments)?),
             ("nullif", [value, other]) => {
-                self.has_newer_forms = true;
                 let branch = [self.equal(value, other)?, Node::Literal(Cell::Null)];
                 Node::Case(vec![branch], Box::new(self.node(value)?))
             }

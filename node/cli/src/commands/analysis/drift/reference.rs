@@ -1,30 +1,27 @@
 //! Summarizes a table on this machine as the drift reference of a version. Only the summary is sent to the cluster.
 //!
 //! A reference holds the distribution of each input, and in `left_out` the reason for each input that it omits. It
-//! is stored as a resource, whose size is limited. It may use only the formats that all nodes can read, which the
-//! cluster's feature level indicates.
+//! is stored as a resource, whose size is limited.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use clap::Args;
 use starling_api::client::ClientError;
 use starling_api::client::connection::{admin, new_request_id};
+use starling_domain::Signature;
 use starling_domain::resources::DOCUMENT_BYTES_MAX;
-use starling_domain::{FeatureLevel, Signature};
 use starling_monitoring::inference_log::drift::drift_reference::{
-    ColumnKind, DIGESTS_SINCE, DriftReference, IS_IGNORED, IS_REDACTED, MEASUREMENTS_SINCE,
+    ColumnKind, DriftReference, IS_IGNORED, IS_REDACTED,
 };
 use starling_monitoring::inference_log::{Capture, names};
 use starling_proto::admin::pull_version_response::{Header, Part};
-use starling_proto::admin::{
-    ClusterStatusRequest, GetResourceRequest, ModelSampleRequest, PullVersionRequest, PutResourceRequest,
-};
+use starling_proto::admin::{GetResourceRequest, ModelSampleRequest, PullVersionRequest, PutResourceRequest};
 use starling_resources::Kind;
 use starling_resources::document::spec;
 use starling_rows::RowsError;
+use starling_rows::features::DeclaredColumns;
 use starling_rows::features::inputs::{self, TableInputs};
-use starling_rows::features::{DeclaredColumns, Feature};
 use starling_rows::mapping::{MapOptions, Mapping, plan};
 use starling_rows::model::{ColumnSpec, Element};
 use starling_rows::quarantine::Quarantine;
@@ -41,8 +38,6 @@ use crate::{CliError, output};
 
 /// A wide table gets fewer bins for each column, down to this number, so that its summary fits into a resource.
 const BINS_MIN: usize = 4;
-/// Earlier nodes do not report which inputs a model never reads.
-const UNREAD_INPUTS_SINCE: FeatureLevel = FeatureLevel::new(19);
 /// Space reserved for the note about the columns that do not fit.
 const NOTE_BYTES: usize = 1_024;
 const UNREAD_REASON: &str = "the model does not need this input; `starling drift --reference` includes it";
@@ -78,8 +73,8 @@ pub(super) async fn summarize(
 ) -> Result<DriftReference, CliError> {
     let Header { ordinal, label, sha256, signature_json, .. } =
         version_header(server, model, version).await?;
-    let signature: Signature = serde_json::from_str(&signature_json).map_err(|_| {
-        CliError::No("this node is too old for --reference; upgrade the cluster first".to_owned())
+    let signature: Signature = serde_json::from_str(&signature_json).map_err(|error| {
+        CliError::No(format!("the signature that the node has sent cannot be read: {error}"))
     })?;
     let mut inputs =
         table_request::input_columns(&signature).into_iter().map(allow_missing_values).collect::<Vec<_>>();
@@ -89,11 +84,9 @@ pub(super) async fn summarize(
     let redacted = names::matching(&redaction_rules, inputs.iter().map(|input| input.name.as_str()));
     let is_redacted = |input: &ColumnSpec| redacted.contains(input.name.as_str());
     let mut read = read(table, &inputs, is_redacted, args, declared_columns).await?;
-    let status = admin(server).await?.cluster_status(ClusterStatusRequest::default()).await?;
-    let level = FeatureLevel::new(status.into_inner().feature_level);
     if args.skips_unread {
         let request = ModelSampleRequest { model: model.to_owned(), ordinal };
-        let unread = unread_inputs(server, request, &inputs, level).await?;
+        let unread = unread_inputs(server, request, &inputs).await?;
         leave_out_ignored(&mut read.features, &unread, &read.sources);
         // Give them another reason. Later references inherit `IS_IGNORED`, but a later version may read these inputs.
         for reason in read.features.left_out.values_mut().filter(|reason| reason.as_str() == IS_IGNORED) {
@@ -106,14 +99,6 @@ pub(super) async fn summarize(
         args.ignore.as_ref().unwrap_or(&args.ignored_before),
         &read.sources,
     );
-
-    // `measured` is set for texts, files and embeddings, whose summaries older nodes cannot read.
-    let is_too_new =
-        |_: &String, feature: &mut Feature| feature.measured.is_some() && level < MEASUREMENTS_SINCE;
-    for (name, _) in read.features.by_name.extract_if(.., is_too_new) {
-        let reason = "texts, files and embeddings are compared only once all nodes are upgraded";
-        read.features.left_out.insert(name, reason.to_owned());
-    }
 
     let mut reference = DriftReference {
         model: model.to_owned(),
@@ -131,19 +116,8 @@ pub(super) async fn summarize(
         read.features.by_name.keys().chain(read.sources.values()).map(String::as_str),
     )?;
 
-    let rules = PlainTextRules {
-        inputs: &inputs,
-        categorical: &declared_columns.categorical,
-        supports_digests: level >= DIGESTS_SINCE,
-    };
-    let uncompared = add_columns(&mut reference, &read, &rules);
-    if !uncompared.is_empty() {
-        output::note(&format!(
-            "warning: until all nodes are upgraded, the values with spaces or other scripts in {} count as one; --categorical names them",
-            plan::listed(uncompared.iter().map(String::as_str))
-        ));
-    }
-
+    let rules = PlainTextRules { inputs: &inputs, categorical: &declared_columns.categorical };
+    add_columns(&mut reference, &read, &rules);
     note_on_kinds(&reference);
     if reference.columns.is_empty() {
         let reasons = reference.left_out.iter().map(|(name, reason)| format!("; {name}: {reason}"));
@@ -239,18 +213,10 @@ async fn unread_inputs(
     server: &str,
     version: ModelSampleRequest,
     inputs: &[ColumnSpec],
-    level: FeatureLevel,
 ) -> Result<Vec<String>, CliError> {
     let optional: Vec<String> =
         inputs.iter().filter(|input| input.optional).map(|input| input.name.clone()).collect();
     if optional.is_empty() {
-        return Ok(optional);
-    }
-    // If all inputs are optional, as with a `DictVectorizer`, that says nothing about which are read.
-    if level < UNREAD_INPUTS_SINCE && optional.len() < inputs.len() {
-        output::note(
-            "Optional inputs get no drift reference until all nodes are upgraded, because the model may drop them.",
-        );
         return Ok(optional);
     }
     let response = admin(server).await?.model_categories(version).await;
@@ -394,20 +360,12 @@ struct PlainTextRules<'a> {
     inputs: &'a [ColumnSpec],
     /// The columns named by `--categorical`, whose values are always stored in plain text.
     categorical: &'a [String],
-    /// Whether all nodes can read digests and mean vectors.
-    supports_digests: bool,
 }
 
-/// Adds a summary of each column, reducing the number of bins until the reference fits into a resource. Returns the
-/// columns with values that may not be stored in plain text, and cannot be hashed until all nodes are upgraded.
-fn add_columns(
-    reference: &mut DriftReference,
-    table: &TableInputs,
-    rules: &PlainTextRules<'_>,
-) -> BTreeSet<String> {
-    let PlainTextRules { inputs, categorical, supports_digests } = *rules;
+/// Adds a summary of each column, reducing the number of bins until the reference fits into a resource.
+fn add_columns(reference: &mut DriftReference, table: &TableInputs, rules: &PlainTextRules<'_>) {
+    let PlainTextRules { inputs, categorical } = *rules;
     let mut bins = BINS_MAX;
-    let mut uncompared = BTreeSet::new();
     loop {
         reference.columns.clear();
         for (name, feature) in &table.features.by_name {
@@ -416,9 +374,6 @@ fn add_columns(
                 categorical.iter().any(|named| named == name || Some(named) == source.as_ref());
             let mut column = drift_report::summarize(feature, bins, is_categorical);
             column.source = source.unwrap_or_default();
-            if !supports_digests {
-                column.mean = None;
-            }
 
             if !is_categorical && matches!(feature.values, ColumnValues::Categories(_)) {
                 let known = inputs
@@ -426,10 +381,7 @@ fn add_columns(
                     .find(|input| input.name == *name)
                     .and_then(|input| input.categories.as_ref());
                 let is_known = |value: &str| known.is_some_and(|known| !known.is_unknown(value.as_bytes()));
-                let hidden = column.hide_names(is_known, supports_digests.then_some(&reference.sha256));
-                if hidden > 0 && !supports_digests {
-                    uncompared.insert(name.clone());
-                }
+                column.hide_names(is_known, Some(&reference.sha256));
             }
 
             match column.problem() {
@@ -444,7 +396,7 @@ fn add_columns(
 
         let bytes = reference.document().len();
         if bytes <= DOCUMENT_BYTES_MAX {
-            return uncompared;
+            return;
         }
         if bins == BINS_MIN {
             break;
@@ -455,7 +407,6 @@ fn add_columns(
     }
 
     drop_columns_to_fit(reference);
-    uncompared
 }
 
 /// Drops the last columns by name from a reference that is too large, and adds one note about all of them.

@@ -28,22 +28,11 @@ pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError>
         for (name, metric) in spec::<Quality>(&document.text).unwrap_or_default().custom_metrics {
             let setting = format!("model {}: quality.customMetrics.{name}", document.key.name);
             let formula = starling_rows::quality::logged::Formula::parse(&metric.sql);
-            if formula.map_err(|error| CliError::Local(format!("{setting}: {error}")))?.has_newer_forms {
-                let level = starling_domain::FeatureLevel::new(20);
-                let forms = "count, FILTER, nullif, BETWEEN, casts and factors in custom metrics";
-                crate::commands::models::model::require_level(
-                    &mut admin(server).await?,
-                    level,
-                    &setting,
-                    forms,
-                )
-                .await?;
-            }
+            formula.map_err(|error| CliError::Local(format!("{setting}: {error}")))?;
         }
     }
 
-    // A node of an older release cannot list `Quality` documents. It will refuse them when they are applied.
-    let Ok(qualities) = after_apply::<Quality>(server, documents).await else { return Ok(()) };
+    let qualities = after_apply::<Quality>(server, documents).await?;
     if qualities.is_empty() {
         return Ok(());
     }

@@ -2,8 +2,9 @@
 //! but not pushed.
 
 use starling_api::signature_diff::differences;
-use starling_domain::models::{CLASSES_SINCE, OutputClasses, VersionSettings};
-use starling_domain::rollouts::{NEW_CLASSES_SINCE, conflict_at};
+use starling_domain::codec::FEATURE_LEVEL_MIN;
+use starling_domain::models::{OutputClasses, VersionSettings};
+use starling_domain::rollouts::conflict_at;
 use starling_domain::{
     Command, Model, ModelCommand, ModelName, Phase, RolloutCommand, Signature, State, Version, VersionLabel,
     VersionRef,
@@ -119,9 +120,7 @@ fn make_ready(
 
     let Some(ordinal) = find(state).map(|known| known.ordinal) else { return Ok(()) };
 
-    if state.cluster.feature_level >= CLASSES_SINCE {
-        apply(state, ModelCommand::SetClasses { model: model.clone(), ordinal, classes })?;
-    }
+    apply(state, ModelCommand::SetClasses { model: model.clone(), ordinal, classes })?;
     apply(state, ModelCommand::MarkReady { model: model.clone(), ordinal })
 }
 
@@ -134,7 +133,7 @@ fn check_callers(
     new: &Version,
     declared_new_inputs: &[String],
 ) -> Result<(), Status> {
-    if conflict_at(NEW_CLASSES_SINCE, live, new).is_some() {
+    if conflict_at(FEATURE_LEVEL_MIN, live, new).is_some() {
         return Err(Status::invalid_argument(format!(
             "the model cannot serve the requests of '{}': {}; save it with the same inputs and outputs, \
              or release it under another name{}",

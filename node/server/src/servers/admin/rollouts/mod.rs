@@ -15,8 +15,8 @@ mod watch;
 use std::sync::Arc;
 
 pub use from_leader::PeerRolloutService;
+use starling_domain::rollouts::RolloutCommand;
 use starling_domain::rollouts::commands::UserAction;
-use starling_domain::rollouts::{RolloutCommand, USER_ACTIONS_SINCE};
 use starling_domain::{Command, LogIndex, Rejection, State};
 use starling_proto::admin::rollouts_server::Rollouts;
 use starling_proto::admin::*;
@@ -42,12 +42,9 @@ impl AdminService {
         act: UserAction,
     ) -> Result<WriteResponse> {
         let name = name.parse().map_err(invalid)?;
-        let feature_level = self.node.running()?.consensus.applied().state.cluster.feature_level;
         let command = match expected_revision {
-            seen if seen > 0 && feature_level >= USER_ACTIONS_SINCE => {
-                RolloutCommand::Steer { name, expected_revision: LogIndex::new(seen), act }
-            }
-            _ => act.command(name),
+            0 => act.command(name),
+            seen => RolloutCommand::Steer { name, expected_revision: LogIndex::new(seen), act },
         };
         let write = AdminWrite::new(&request_id, Command::Rollout(command))?;
         self.write(caller, AdminWrite { allows_unavailable: allow_unavailable, ..write }).await

@@ -5,7 +5,6 @@ use starling_connectors::contacts::Contact;
 use starling_connectors::contacts::outbox::CONTACT;
 use starling_connectors::remotes::Remote;
 use starling_control::teams::Team;
-use starling_domain::resources::RESOURCES_SINCE;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::{GateTest, Strategy};
 use starling_domain::{Rejection, RolloutName, State, VersionRef};
@@ -52,17 +51,6 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
         let path = format!("spec.strategy.{path}.comparison.outputs");
         let candidate = spec.candidate().and_then(|named| model.version(named)).map(|version| &**version);
         require_outputs(stable, candidate, &validation.comparison).map_err(|status| at(&path, &status))?;
-    }
-
-    let current = state.cluster.feature_level;
-    if current < RESOURCES_SINCE
-        && let Some(index) = spec.webhooks.iter().position(|to| to.starts_with(CONTACT))
-    {
-        let needed = RESOURCES_SINCE;
-        return Err(refused(
-            &format!("spec.notify[{index}]"),
-            Rejection::FeatureNotEnabled { needed, current },
-        ));
     }
 
     if spec.gates().any(|gate| matches!(gate.test, GateTest::Quality { .. })) {
