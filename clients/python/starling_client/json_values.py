@@ -108,17 +108,3 @@ def duration(value: datetime.timedelta) -> str:
     minutes, seconds = divmod(value.seconds, 60)
     fraction = f".{value.microseconds:06}".rstrip("0").rstrip(".")
     return f"P{value.days}DT{minutes // 60}H{minutes % 60}M{seconds}{fraction}S"
-
-
-def was_writable(value: Any, is_nested: bool) -> bool:
-    """Whether releases below feature level 17 can write a value. They accept more types in a nested output."""
-    if isinstance(value, dict):
-        has_plain_keys = all(isinstance(key, str | int | float | None) for key in value)
-        return (is_nested or has_plain_keys) and was_writable(list(value.values()), is_nested)
-    if isinstance(value, list | tuple) or is_nested and isinstance(value, set):
-        return all(was_writable(inner, is_nested) for inner in value)
-    if isinstance(value, str | int | float | None) or is_nested and is_missing(value):
-        return True
-    method = next((name for name in CONVERSIONS[: None if is_nested else -1] if hasattr(value, name)), None)
-    simple = getattr(value, method)() if method else value
-    return type(simple) is not type(value) and was_writable(simple, is_nested)

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use starling_domain::models::{JSON_OUTPUTS_SINCE, TensorSpec};
+use starling_domain::models::TensorSpec;
 use starling_tensors::bytes_elements;
 use starling_tensors::json_text::Json;
 use starling_tensors::missing::MISSING_TEXT;
@@ -16,7 +16,7 @@ use crate::{EngineContext, LoadError};
 /// The option's key in `starling.json`.
 pub const JSON_OUTPUTS_OPTION: &str = "json_outputs";
 /// The option as messages name it.
-pub const JSON_OUTPUTS_NAME: &str = "jsonOutputs (--json-outputs)";
+const JSON_OUTPUTS_NAME: &str = "jsonOutputs (--json-outputs)";
 const HOW_TO_DROP: &str = "If a release has inherited the option, --default-settings leaves it out";
 
 /// The names of the model's own outputs that the option lists. Blocking.
@@ -33,10 +33,6 @@ pub(crate) fn to_check(runtime: &EngineContext, path: &Path) -> Result<Vec<Strin
         return Ok(names);
     }
 
-    if runtime.lowest_level < JSON_OUTPUTS_SINCE {
-        let reason = format!("some nodes run a release without {JSON_OUTPUTS_NAME}; upgrade all nodes first");
-        return Err(reason.into());
-    }
     if ModelKind::new(path).is_ok_and(|kind| !kind.needs_python()) {
         return Err(format!("{JSON_OUTPUTS_NAME} is only for a Python model. {HOW_TO_DROP}").into());
     }

@@ -46,9 +46,7 @@ pub use error::{InferError, LoadError};
 pub use python::EQUALS_TRAINING;
 pub use python::model_env::ModelEnv;
 pub use python::model_log::ExceptionLog;
-pub use python::sample_file::{
-    SAMPLE_PREDICTIONS_SINCE, SAMPLE_TABLES, SampleReader, prediction_tables, set_sample_reader,
-};
+pub use python::sample_file::{SAMPLE_TABLES, SampleReader, prediction_tables, set_sample_reader};
 pub use python::settings::{PythonSettings, has_fallen_back};
 pub use python::variables::is_reserved_variable;
 pub use runtime::{EngineContext, EngineOptions};

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use prost::Message;
 use serde::Deserialize;
 use serde_json::Value;
+use starling_domain::Signature;
 use starling_domain::models::DataType;
-use starling_domain::{FeatureLevel, Signature};
 use starling_proto::inference::ModelInferResponse;
 use starling_tensors::{Scalar, element_count, python_json};
 
@@ -19,8 +19,6 @@ use crate::remote::{BodyForm, RawBody, RawReply, RemoteResponse};
 use crate::tensor::columns_out::OutputColumn;
 use crate::{EngineContext, LoadError, bundle, message_tensors};
 
-/// Feature level from which every node has the setting `mlserver`, its classes and its remote format.
-pub const MLSERVER_SINCE: FeatureLevel = FeatureLevel::new(20);
 /// The key in `starling.json` that names the settings file of a class.
 pub const SETTINGS_OPTION: &str = "mlserver_settings";
 /// The option as messages name it.
@@ -119,9 +117,6 @@ pub(crate) fn settings_file(folder: &Path) -> Option<String> {
 pub(crate) fn check_new_class(runtime: &EngineContext, folder: &Path) -> Result<(), LoadError> {
     let (Some(name), None) = (settings_file(folder), runtime.registered()) else { return Ok(()) };
     let refuse = |problem: &str| Err(format!("{SETTINGS_OPTION_NAME}: {problem}").into());
-    if runtime.lowest_level < MLSERVER_SINCE {
-        return refuse("some nodes run a release without this option; upgrade all nodes first");
-    }
 
     let is_inside = Path::new(&name).is_relative() && !name.split('/').any(|part| part == "..");
     if !is_inside || !folder.join(&name).is_file() {

@@ -19,7 +19,6 @@ use starling_reason::Reason;
 
 use super::bundle::{BundleError, ModelKind};
 use super::devices::Device;
-use super::native::{OWN_CODE_SINCE, TREE_ENGINE_SINCE};
 use super::onnx::library_search::{self, Candidates};
 use super::onnx::runtime_log::RuntimeLog;
 use super::python::settings::PythonSettings;
@@ -38,9 +37,6 @@ use crate::sessions::session_options::SessionOptions;
 use crate::text::StepOptions;
 use crate::{LoadError, ModelEnv, VersionKey};
 
-/// Feature level from which nodes load a version with the signature that it was registered with.
-const REGISTERED_SIGNATURES_SINCE: FeatureLevel = FeatureLevel::new(13);
-
 /// The loaded library, and the options of its sessions. Cheap to clone.
 #[derive(Clone)]
 pub struct EngineContext {
@@ -55,8 +51,6 @@ pub struct EngineContext {
     pub(super) compilation: Option<Arc<Compilation>>,
     /// For a push, the lowest feature level in the cluster; else that of this release.
     pub(super) lowest_level: FeatureLevel,
-    /// False while some nodes of the cluster lack the tree engine.
-    pub has_tree_engine: bool,
     /// If true, a push reports whether the user's own Python code could be compiled for the native engine.
     pub(super) gives_advice: bool,
     /// The GPU options of the model whose session is being opened.
@@ -257,23 +251,12 @@ impl EngineContext {
 
     /// Returns a context for inspecting a push to a cluster whose lowest feature level is `lowest`.
     pub fn for_cluster_at(self, lowest: FeatureLevel) -> Self {
-        Self {
-            lowest_level: lowest,
-            has_tree_engine: lowest >= TREE_ENGINE_SINCE,
-            gives_advice: lowest >= OWN_CODE_SINCE,
-            ..self
-        }
-    }
-
-    /// Whether some nodes are older than [`REGISTERED_SIGNATURES_SINCE`]. They derive a version's signature again, and
-    /// refuse it if that differs. So a push must declare no inputs or outputs that those nodes would not find.
-    pub(crate) fn has_older_nodes(&self) -> bool {
-        self.lowest_level < REGISTERED_SIGNATURES_SINCE
+        Self { lowest_level: lowest, gives_advice: true, ..self }
     }
 
     /// Returns the engine that runs the model here. Blocking.
     pub fn kind_of(&self, path: &Path) -> Result<ModelKind, BundleError> {
-        ModelKind::running(path, self.registered(), self.has_tree_engine)
+        ModelKind::running(path, self.registered())
     }
 
     /// Installs or checks the packages of a Python model, without running its code. Other models need nothing. Blocking.
@@ -425,7 +408,6 @@ fn load(path: &Path) -> Result<EngineContext, String> {
         processes: ProcessGroups::default(),
         compilation: None,
         lowest_level: FEATURE_LEVEL_SUPPORTED,
-        has_tree_engine: true,
         gives_advice: false,
         gpu_options: None,
         run_rows: None,

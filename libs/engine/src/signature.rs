@@ -12,7 +12,7 @@ use super::batching::declared_batching;
 use super::batching::row_influence::RowInfluence;
 use super::bundle::{self, ModelKind};
 use super::devices::{self, Device};
-use super::gpu::gpu_options::{GPU_OPTIONS_SINCE, GpuOptions, WITHOUT_EFFECT};
+use super::gpu::gpu_options::{GpuOptions, WITHOUT_EFFECT};
 use super::named_columns::naming::{self, ColumnNaming};
 use super::onnx::category_rows;
 use super::onnx::onnx_messages::graph_of;
@@ -238,13 +238,6 @@ fn check_gpu_options(
     let options = GpuOptions::read(path)?;
     if options.is_empty() {
         return Ok(());
-    }
-    if runtime.lowest_level < GPU_OPTIONS_SINCE {
-        return Err(
-            "gpus, gpuMemory, fp16 and shapes need a newer release on some nodes; upgrade all nodes first"
-                .to_owned()
-                .into(),
-        );
     }
     // If the files cannot be read, opening them reports the reason.
     runtime.kind_of(path).map_or(Ok(()), |kind| options.check(kind, settings.device))

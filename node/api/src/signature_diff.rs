@@ -1,8 +1,9 @@
 //! Describes in one line how the inputs and outputs of two versions differ.
 
 use starling_domain::Signature;
+use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::models::{NameFinder, TensorSpec};
-use starling_domain::rollouts::{NUMBER_TYPES_SINCE, difference_at, newly_required};
+use starling_domain::rollouts::{difference_at, newly_required};
 use starling_tensors::names::are_same_name;
 
 /// Maximum number of differences that are described in full.
@@ -21,8 +22,8 @@ pub fn incompatibility(stable: &Signature, candidate: &Signature) -> Option<Stri
 
 /// Whether a tensor of `new` breaks the callers of `old`, given that nodes convert inputs between number types.
 fn has_conflict(old: &Signature, new: &Signature) -> bool {
-    // The check depends on a cluster's feature level. This is the first level at which nodes convert inputs.
-    let find_conflict = difference_at(NUMBER_TYPES_SINCE);
+    // The check depends on a cluster's feature level. Every cluster that accepts changes has at least this one.
+    let find_conflict = difference_at(FEATURE_LEVEL_MIN);
     find_conflict(old, new).is_some()
 }
 

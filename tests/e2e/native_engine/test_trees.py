@@ -14,7 +14,7 @@ from skl2onnx import to_onnx
 from sklearn import ensemble, pipeline, preprocessing, tree
 from tree_cases import CATEGORIES, NUMBERS, TARGETS, TreeEngineTest, probe_rows
 
-from node import BINARY, ROOT, Node
+from node import BINARY, ROOT
 
 BOOSTERS = [
     *[({"objective": f"reg:{loss}error"}, "number") for loss in ["squared", "absolute", "pseudohuber"]],
@@ -178,9 +178,6 @@ class FilesOfOtherReleases(TreeEngineTest):
         booster.set_attr(scikit_learn=json.dumps({"missing": -99.9, "_estimator_type": "regressor"}))
         file = self.rewritten(booster, lambda saved: saved.update(version=[1, 7, 6]))
         self.assert_both_engines(file, rows, booster.predict(matrix))
-        older = Node("--announce-feature-level", "16")
-        self.addCleanup(older.stop)
-        self.assertIn("upgrade all nodes first", older.attempt("model", "push", "marked", file).stderr)
 
     def test_unsigned_categories_are_stored_with_a_sign(self):
         # By XGBoost's number for the type.

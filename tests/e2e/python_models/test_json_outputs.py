@@ -177,8 +177,8 @@ class Readers(unittest.TestCase):
 
 
 class Pushes(unittest.TestCase):
-    def refusal(self, path, *options, through=None):
-        done = (through or node).attempt("model", "push", "refused", path, *options)
+    def refusal(self, path, *options):
+        done = node.attempt("model", "push", "refused", path, *options)
         self.assertNotEqual(done.returncode, 0)
         return message_of(done)
 
@@ -213,13 +213,6 @@ class Pushes(unittest.TestCase):
             (graph, ["y"], "is only for a Python model"),
         ]:
             self.assertRegex(self.refusal(path, "--json-outputs", *options), f"(?=.*--json-outputs).*{reason}")
-
-    def test_the_option_is_refused_until_all_nodes_have_it(self):
-        older = Node("--announce-feature-level", "19")
-        self.addCleanup(older.stop)
-        self.assertRegex(self.refusal(nested, *OPTION, through=older), "--json-outputs.*upgrade")
-        (in_folder := model("in-folder")).joinpath("starling.json").write_text('{"json_outputs": ["value"]}')
-        self.assertRegex(self.refusal(in_folder, through=older), "--json-outputs.*upgrade")
 
 
 class Releases(unittest.TestCase):

@@ -427,12 +427,10 @@ class Features(unittest.TestCase):
 class Pushes(unittest.TestCase):
     HEAD = "import dataclasses, decimal, pydantic, typing\nclass Item(pydantic.BaseModel):\n    price: float\n"
 
-    def push(self, fields, sample, *flags, annotation="Row", through=None):
+    def push(self, fields, sample, *flags, annotation="Row"):
         code = f"{self.HEAD}class Row(pydantic.BaseModel):\n    {fields}\nsample = {sample}\ndef predict_row(row: {annotation}): return 1.0\n"
         return message_of(
-            (through or node).attempt(
-                "model", "push", "tried", model(f"tried{len(list(folder.iterdir()))}", code), *flags
-            )
+            node.attempt("model", "push", "tried", model(f"tried{len(list(folder.iterdir()))}", code), *flags)
         )
 
     def test_the_push_names_nested_inputs_and_nulls_that_differ(self):
@@ -461,11 +459,8 @@ class Pushes(unittest.TestCase):
             self.assertIn(reason, self.push(fields, sample))
         self.assertIn("'row' of `predict_row` must be a dict or", self.push("a: int", {"a": 1}, annotation="list[Row]"))
 
-    def test_it_is_refused_by_the_native_engine_and_until_all_nodes_can_run_it(self):
+    def test_it_is_refused_by_the_native_engine(self):
         self.assertIn("it has `predict_row`", self.push("a: int", {"a": 1}, "--engine", "native"))
-        older = Node("--announce-feature-level", "19")
-        self.addCleanup(older.stop)
-        self.assertIn("upgrade all nodes", self.push("a: int", {"a": 1}, through=older))
 
     @pytest.mark.long
     def test_further_arguments_that_fastapi_would_fill_are_refused_or_named(self):

@@ -241,16 +241,13 @@ class Async(unittest.TestCase):
         self.assertGreaterEqual(predict("waits", {"input": 8.0})[0], 500)
         eventually("a new process answers", lambda: predict("waits", {"input": 4.0}) == (200, {"output": 8.0}))
 
-    def test_it_is_refused_by_the_native_engine_and_until_all_nodes_can_run_it(self):
+    def test_it_is_refused_by_the_native_engine_and_scores_a_table(self):
         plain = model(
             "plain", "import asyncio\nsample = [1.0]\nasync def predict(rows):\n    return await asyncio.sleep(0, rows)"
         )
         self.assertIn(
             "is `async`", " ".join(first.attempt("model", "push", "plain", plain, "--engine", "native").stderr.split())
         )
-        older = Node("--announce-feature-level", "19")
-        self.addCleanup(older.stop)
-        self.assertIn("upgrade all nodes", " ".join(older.attempt("model", "push", "plain", plain).stderr.split()))
         self.assertEqual(scored("plain", "input\n2.5\n")[0], [{"input": 2.5, "output": 2.5}])
 
 

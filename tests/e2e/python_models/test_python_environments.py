@@ -396,7 +396,6 @@ class Lists(Case):
     def test_the_environment_is_chosen_by_what_is_known_of_the_version(self):
         for version, expected in [
             (Version(), Choice.RESOLVED),
-            (Version(lowest_level=16), Choice.DECLARED),
             (Version(packages=["a==1"]), Choice.LISTED),
             (Version(registered={}, packages=[]), Choice.LISTED),
             (Version(registered={}), Choice.DECLARED_OR_EARLIER),

@@ -25,8 +25,6 @@ from sklearn.preprocessing import (
 )
 from training_cases import HAS_GAP, SINGLE, TARGET, WIDE, TrainingTest
 
-from node import Node
-
 pytestmark = pytest.mark.long
 
 
@@ -55,9 +53,6 @@ class TrainingTypes(TrainingTest):
 
         compiled = self.folder / "single.starling"
         self.node.run("model", "compile", folder, "-o", compiled)
-        older = Node("--announce-feature-level", "16")
-        self.addCleanup(older.stop)
-        self.assertIn("upgrade all nodes first", older.attempt("model", "push", "single", compiled).stderr)
 
     def test_a_matrix_of_float32(self):
         matrix = SINGLE.to_numpy()

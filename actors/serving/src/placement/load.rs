@@ -23,7 +23,6 @@ pub(super) async fn load(
     order: LoadOrder,
     settings: VersionSettings,
     timeout: Duration,
-    has_tree_engine: bool,
 ) -> Result<Arc<LoadedVersion>, LoadFailure> {
     let version = &order.version;
     let path = fetch_and_unpack(artifacts, &order, timeout).await?;
@@ -41,7 +40,6 @@ pub(super) async fn load(
         may_fall_back: order.may_fall_back,
         env: order.env,
         is_awaited,
-        has_tree_engine,
     };
 
     match tokio::time::timeout(timeout, host.load_as(request)).await {

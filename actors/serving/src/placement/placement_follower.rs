@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::{ModelName, NodeId};
-use starling_engine::native::TREE_ENGINE_SINCE;
 use starling_raft::artifacts::ArtifactStore;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
@@ -522,11 +521,8 @@ impl PlacementFollower {
             work.memory.set(order.id, work.footprint_of(&order).while_loading());
             tracing::info!(model = %order.key.model, version = %order.version.label, "loading version");
             let settings = with_node_defaults(order.version.settings, self.max_run_time);
-            let state = self.consensus.applied().state;
-            let has_tree_engine =
-                state.members.iter().all(|member| member.max_feature_level >= TREE_ENGINE_SINCE);
             work.spawn(model, id, async move {
-                Done::Load(load(artifacts, host, order, settings, timeout, has_tree_engine).await)
+                Done::Load(load(artifacts, host, order, settings, timeout).await)
             });
         }
     }

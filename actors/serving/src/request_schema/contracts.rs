@@ -8,7 +8,6 @@ use std::sync::Arc;
 use starling_domain::models::{DataType, NameFinder, TensorSpec};
 use starling_domain::{Ordinal, Signature, State, Version};
 use starling_engine::message_tensors::{self, cast_input, push_input};
-use starling_engine::mlserver::MLSERVER_SINCE;
 use starling_engine::remote::contract::{Contract, RequestForm};
 use starling_engine::tensor::input_rules::{missing_parameter, positions_parameter};
 use starling_proto::inference::ModelInferRequest;
@@ -131,8 +130,7 @@ pub fn inherited_contract(state: &State, model: &str, signature: &Signature) -> 
     let of_tensor_server = || {
         let contract = Contract::of_tensor_server(&main.signature);
         let renames = Adapter::new(&contract, signature, &declared).renaming().is_some();
-        (renames && schema.is_remote(main) && state.cluster.feature_level >= MLSERVER_SINCE)
-            .then_some(contract)
+        (renames && schema.is_remote(main)).then_some(contract)
     };
     let contract =
         schema.contracts.get(&main.ordinal).map(|it| Contract::clone(it)).or_else(of_tensor_server);

@@ -5,7 +5,7 @@ use serde_json::Value;
 use starling_domain::resources::name_for_version;
 use starling_domain::{KindName, Resource, ResourceKey, State};
 use starling_engine::ModelEnv;
-use starling_engine::remote::{Envelope, RAW_BODIES_SINCE};
+use starling_engine::remote::Envelope;
 
 use super::bindings::{self, BoundLookup, INPUTS_KIND, LOOKUP_KIND};
 use super::ranking::{RANKING_KIND, RankRules};
@@ -102,9 +102,6 @@ fn services(state: &State, model: &str) -> Vec<String> {
         it.document.contains(model)
             && serde_json::from_str::<Value>(&it.document).is_ok_and(|it| it["spec"]["model"] == model)
     };
-    if state.cluster.feature_level < RAW_BODIES_SINCE {
-        return Vec::new();
-    }
     let kind = REMOTE_KIND.parse::<KindName>().ok();
     let documents = kind.iter().flat_map(|kind| state.resources.for_kind(kind));
     documents.filter(names_model).map(|it| it.key.name.to_string()).collect()

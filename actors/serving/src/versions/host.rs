@@ -460,7 +460,6 @@ impl VersionHost {
             may_fall_back: true,
             env: ModelEnv::default(),
             is_awaited: false,
-            has_tree_engine: true,
         })
         .await
     }

@@ -62,8 +62,6 @@ pub(crate) enum SupervisorMessage {
 }
 
 pub(crate) struct LoadRequest {
-    /// Whether all nodes of the cluster have the tree engine.
-    pub has_tree_engine: bool,
     pub key: VersionKey,
     pub file: PathBuf,
     pub signature: Arc<Signature>,
@@ -181,20 +179,10 @@ impl SupervisorState {
         // A failed version is removed before the new attempt.
         self.remove_and_drain(&request.key, None);
 
-        let LoadRequest {
-            key,
-            file,
-            signature,
-            settings,
-            packages,
-            may_fall_back,
-            env,
-            is_awaited,
-            has_tree_engine,
-        } = request;
+        let LoadRequest { key, file, signature, settings, packages, may_fall_back, env, is_awaited } =
+            request;
 
         let mut runtime = self.runtime.for_version(key.clone(), self.metrics.texts_cut(&key));
-        runtime.has_tree_engine = has_tree_engine;
         runtime.run_rows = Some(match settings.max_batch {
             _ if !signature.batchable || settings.batching_disabled => RunRows::OfRequest,
             0 => RunRows::AtMost(ROWS_MAX),

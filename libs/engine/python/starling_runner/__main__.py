@@ -58,7 +58,7 @@ def main():
             gc.set_threshold(*thresholds)
         versions.stop_heeding()
         probabilities.check(runs)
-        own_code.report(Version.read())
+        own_code.report()
         read_files.report()
         has_unused = is_saved and unused_files.warn(order["file"], [*step_files, *read_files.read], runs.loaded.call)
         if order["kind"] != "code":
@@ -90,7 +90,7 @@ def serve_class(wire: Wire, own_code: imports.OwnCode, read_files: outside_files
 
     runs = ClassRuns(wire, Version.read())
     versions.stop_heeding()
-    own_code.report(Version.read())
+    own_code.report()
     read_files.report()
     runs.describe()
     while frame := wire.next_frame():

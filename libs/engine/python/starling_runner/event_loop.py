@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any
 
-from .loaded import ASYNC_SINCE, Loaded, Version
+from .loaded import Loaded
 
 # Most rows of a call whose coroutines wait at the same time.
 WAITING_MAX = 64
@@ -19,14 +19,11 @@ def is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(inner) or inspect.iscoroutinefunction(type(inner).__call__)
 
 
-def with_event_loop(loaded: Loaded, version: Version) -> Loaded:
+def with_event_loop(loaded: Loaded) -> Loaded:
     def predict(*arguments: Any) -> Any:
         result = loaded.predict(*arguments)
-        # A decorator may have run the coroutine already, which earlier releases can serve too.
-        if not inspect.isawaitable(result):
-            return result
-        version.require_level(ASYNC_SINCE, "`async def predict`")
-        return run(result)
+        # A decorator may have run the coroutine already.
+        return run(result) if inspect.isawaitable(result) else result
 
     return replace(loaded, predict=predict, export_obstacle="its `predict` is `async`")
 

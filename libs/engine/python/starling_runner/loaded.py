@@ -9,22 +9,6 @@ from typing import Any
 from . import versions
 from .errors import RUNNER, Misfit, NotServable
 
-# Feature levels of the cluster.
-REGISTERED_SIGNATURES_SINCE = 13
-TRAINING_TYPES_SINCE = 17
-PACKAGE_LISTS_SINCE = 17
-STEPS_SINCE = 17
-CODE_FOLDERS_SINCE = 18
-MORE_STEPS_SINCE = 18
-OPTIONAL_KEYS_SINCE = 18
-TRAINING_PREDICTIONS_SINCE = 18
-TYPED_SAMPLES_SINCE = 18
-PICKLED_TENSORS_SINCE = 19
-OBSERVED_NAMES_SINCE = 19
-RARE_NONE_SINCE = 19
-ASYNC_SINCE = 20
-ROW_FUNCTIONS_SINCE = 20
-NESTED_PREDICTIONS_SINCE = 20
 # The node writes this file beside this package. The path is absolute, because a model may change its working folder.
 VERSION_FILE = os.path.join(os.path.dirname(os.path.abspath(RUNNER)), "version.json")
 SAMPLE_NEEDED = (
@@ -37,7 +21,7 @@ class Version:
     # The signature that the version was registered with; None for a new push or a local file.
     registered: dict[str, Any] | None = None
     # For a push, the lowest feature level in the cluster; else that of this release.
-    lowest_level: int = TRAINING_TYPES_SINCE
+    lowest_level: int = 20
     # The unpacked folder of a registered version, which the node deletes with the version.
     stored_at: str | None = None
     # False if a peer may be serving the version in the environment that its files describe.
@@ -60,11 +44,6 @@ class Version:
         with open(VERSION_FILE, "rb") as file:
             return cls(**json.load(file))
 
-    @property
-    def has_older_nodes(self) -> bool:
-        """Whether some nodes load a version only with the signature that an earlier release would find."""
-        return self.lowest_level < REGISTERED_SIGNATURES_SINCE
-
     def require_level(self, level: int, subject: str) -> None:
         """Refuses a push that some nodes would fail to load. `subject` completes "cannot serve"."""
         if self.lowest_level < level:
@@ -79,7 +58,7 @@ class Version:
     def may_add(self, output: str) -> bool:
         """Whether the model gets an output that earlier releases did not give it."""
         if self.registered is None:
-            return not self.has_older_nodes
+            return True
         outputs = self.registered["outputs"]
         return not outputs or any(spec["name"] == output for spec in outputs)
 

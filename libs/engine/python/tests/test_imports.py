@@ -77,14 +77,12 @@ class Imports(RunnerTest):
         self.assertEqual(self.factor(self.load(code | of_src | {"acme/rows.csv": ""})), 3)
 
     @pytest.mark.long
-    def test_a_model_that_puts_src_first_itself_keeps_that_order_on_any_cluster(self):
+    def test_a_model_that_puts_src_first_itself_keeps_that_order(self):
         first = (
             "import os, sys\nif os.path.abspath('src') not in sys.path: sys.path.insert(0, os.path.abspath('src'))\n"
         )
-        files, old = {"src/six.py": "FACTOR = 2", "src/rules.py": "FACTOR = 3"}, {"lowest_level": 17}
-        self.assertEqual(self.factor(self.load({"model.py": first + model_importing("six"), **files}, version=old)), 2)
-        refusal = self.refusal({"model.py": model_importing("rules"), **files}, version=old)
-        self.assertIn("cannot serve a model that imports src/rules.py; upgrade all nodes", refusal)
+        files = {"model.py": first + model_importing("six"), "src/six.py": "FACTOR = 2"}
+        self.assertEqual(self.factor(self.load(files)), 2)
 
     @pytest.mark.long
     def test_a_package_of_conda_is_a_release_although_it_names_its_build_folder(self):

@@ -38,11 +38,10 @@ class Loading(RunnerTest):
         self.assertIn("no function `predict`", self.refusal({"model.py": "sample = [1]"}))
         self.assertIn("it holds a set", self.refusal({"model.pkl": {1}}, file="model.pkl"))
 
-    def test_a_pickle_with_a_tensor_needs_nodes_that_recognise_it(self):
+    def test_a_pickle_with_a_tensor_is_loaded(self):
         model = copy.copy(MODEL)
         model.tensor = pickle.dumps(0x1950A86A20F9469CFC6C, protocol=2)
         files = {"model.pkl": model}
-        self.assertIn("upgrade all nodes", self.refusal(files, file="model.pkl", version={"lowest_level": 18}))
         self.assertEqual(self.load(files, file="model.pkl").warnings, "")
 
     def test_a_failed_call_and_a_missing_file_are_explained(self):

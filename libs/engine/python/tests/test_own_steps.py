@@ -109,13 +109,11 @@ class OwnSteps(RunnerTest):
             with self.assertRaisesRegex(Refused, "would take the column 'age' for 'share'"):
                 self.served(own, lambda table: table.rename(columns={"ratio": "share"}).iloc[:, ::-1], scaled=scaled)
 
-    def test_only_another_order_needs_upgraded_nodes_and_corrects_a_stored_version(self):
+    def test_only_another_order_corrects_a_stored_version(self):
         own, backwards = self.code.Prepare(["age", "debt", "ratio"], {}), lambda table: table.iloc[:, ::-1]
         for scaled in ([], ["debt"]):
-            unchanged = self.served(own, lambda table: table, scaled=scaled, version={"lowest_level": 18})
+            unchanged = self.served(own, lambda table: table, scaled=scaled)
             self.assertIsNone(unchanged.description["correction"])
-            with self.assertRaisesRegex(Refused, "upgrade all nodes first"):
-                self.served(own, backwards, scaled=scaled, version={"lowest_level": 18})
             stored = self.served(own, backwards, scaled=scaled, version={"registered": unchanged.signature()})
             self.assertIn("by their names", stored.description["correction"])
 

@@ -131,10 +131,8 @@ class NestedPredictions(RunnerTest):
         self.with_results([b"\xff", None], [{"b64": "/w=="}, None])
         self.assertRaisesRegex(Refused, "differs", self.with_results, [b"\xfe", None], [{"b64": "/w=="}, None])
 
-    def test_only_a_comparison_by_value_needs_level_20(self):
-        self.with_results(["a", "[1]"], ["a", "[1]"], lowest_level=19)
-        with self.assertRaisesRegex(Refused, "upgrade all nodes"):
-            self.with_results(self.ENTITIES, self.ENTITIES, lowest_level=19)
+    def test_a_text_that_looks_like_json_equals_itself(self):
+        self.with_results(["a", "[1]"], ["a", "[1]"])
 
     def test_a_stored_version_with_an_unreadable_table_keeps_its_warning(self):
         stored = {"registered": self.with_results(self.ENTITIES, self.ENTITIES).signature()}

@@ -68,16 +68,12 @@ impl ModelKind {
     /// file on its own counts as [`Self::Trees`], and that engine refuses it. If other files come with it, they may be
     /// code, so the kind stays [`Self::Python`].
     /// `registered` is the signature of a stored version. Blocking.
-    pub fn running(
-        path: &Path,
-        registered: Option<&Signature>,
-        has_tree_engine: bool,
-    ) -> Result<Self, BundleError> {
+    pub fn running(path: &Path, registered: Option<&Signature>) -> Result<Self, BundleError> {
         let kind = Self::new(path)?;
         if kind != Self::Python {
             return Ok(kind);
         }
-        Ok(match native::open_booster(path, registered, has_tree_engine) {
+        Ok(match native::open_booster(path, registered) {
             Some(Ok(_)) => Self::Trees,
             Some(Err(TreeError::Invalid(_))) if native::is_booster_alone(path) => Self::Trees,
             _ => kind,

@@ -180,10 +180,6 @@ impl Contents {
         self.is_saved_by_python
     }
 
-    pub fn has_sample_predictions(&self) -> bool {
-        prediction_tables().any(|name| self.members.contains_key(&name))
-    }
-
     /// Returns the model if there is no other file. It is sent as it is, without a tar.
     pub fn single_file(&self) -> Option<&Path> {
         // A compressed pickle is recognised by its file name, which only a tar preserves.

@@ -358,8 +358,7 @@ mod tests {
         ] {
             assert_eq!(kind(files), Ok(expected), "{files:?}");
         }
-        let running =
-            |files: &[(&str, &str)]| ModelKind::running(folder_with(files).path(), None, true).unwrap();
+        let running = |files: &[(&str, &str)]| ModelKind::running(folder_with(files).path(), None).unwrap();
         assert_eq!(running(&[("cut.txt", booster)]), ModelKind::Trees);
         assert_eq!(running(&[("cut.txt", booster), ("lightgbm.py", "")]), ModelKind::Python);
         assert_eq!(

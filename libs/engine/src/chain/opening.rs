@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_domain::Signature;
 use starling_domain::models::TensorSpec;
-use starling_domain::{FeatureLevel, Signature};
 
 use super::link::{Link, LinkError};
 use super::{ChainSession, OpenPart, PicklesInChain, in_step, pickles};
@@ -24,7 +24,6 @@ use crate::tensor::check::CheckedRequest;
 use crate::text::StepOptions;
 use crate::{EngineContext, LoadError};
 
-const CHAINS_SINCE: FeatureLevel = FeatureLevel::new(19);
 const SYNTHETIC_ROWS: usize = 2;
 const TRIAL_TIME_MAX: Duration = Duration::from_mins(2);
 
@@ -41,7 +40,7 @@ impl ChainSession {
         let text_options = Arc::new(StepOptions::read(path));
         let is_being_pushed = runtime.registered().is_none();
         if is_being_pushed {
-            check_on_push(runtime, path, &parts, &text_options)?;
+            check_on_push(path, &parts, &text_options)?;
         }
 
         let mut files = BTreeSet::new();
@@ -145,15 +144,10 @@ impl ChainSession {
 }
 
 /// Checks that apply only to a version that is being pushed, so that stored versions keep loading.
-fn check_on_push(
-    runtime: &EngineContext,
-    path: &Path,
-    parts: &[ChainPart],
-    text_options: &StepOptions,
-) -> Result<(), LoadError> {
-    let problem = if runtime.lowest_level < CHAINS_SINCE {
-        "some nodes run a release in which all steps must be pickles; upgrade all nodes first, or write a model.py".to_owned()
-    } else if pickles::has_training_predictions(path) && !parts.last().is_some_and(ChainPart::is_pickles) {
+fn check_on_push(path: &Path, parts: &[ChainPart], text_options: &StepOptions) -> Result<(), LoadError> {
+    let problem = if pickles::has_training_predictions(path)
+        && !parts.last().is_some_and(ChainPart::is_pickles)
+    {
         "training predictions are compared only if the last step is a pickle; give these steps golden samples, by --golden".to_owned()
     } else if let Some(name) = text_options.first_name()
         && parts.iter().all(|part| part.kind != ModelKind::Text)

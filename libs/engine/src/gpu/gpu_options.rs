@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde::Deserialize;
+use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, VersionSettings};
-use starling_domain::{FeatureLevel, Signature};
 
 use crate::LoadError;
 use crate::bundle::options::read_option;
@@ -13,8 +13,6 @@ use crate::bundle::{ModelKind, OPTIONS_FILE};
 use crate::devices::Device;
 use crate::gpu::tensorrt::{RunRows, ShapeProfile, ShapeRange};
 
-/// Nodes below this feature level would ignore the options.
-pub(crate) const GPU_OPTIONS_SINCE: FeatureLevel = FeatureLevel::new(16);
 pub(crate) const WITHOUT_EFFECT: &str =
     "gpus, gpuMemory, fp16 and shapes have no effect, because the model runs on the CPU";
 pub const GPU_OPTIONS_KEY: &str = "gpu_options";

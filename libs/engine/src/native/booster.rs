@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
-use starling_domain::{FeatureLevel, Signature};
 use starling_tensors::bytes_elements;
 use starling_tensors::categories::KnownCategories;
 use starling_trees::formats::{Booster, CategoryValues, read_lightgbm, read_xgboost};
 use starling_trees::{Link, Scorer, TreeError, unsupported};
 
+use super::CategoryCodes;
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
-use super::{CategoryCodes, TREE_ENGINE_SINCE};
 use crate::bundle::options::read_option;
 use crate::bundle::{GOLDEN_FOLDER, IgnoreRules, Library, OPTIONS_FILE, PythonModelFormat};
 use crate::onnx::output_kind::OutputKind;
@@ -22,8 +22,6 @@ use crate::tensor::input_rules::InputRules;
 
 /// Reading takes several times the file's size in memory.
 const FILE_BYTES_MAX: u64 = 256 << 20;
-/// Feature level from which every node honours XGBoost's `missing`: a number, such as -999, that means "no value".
-const MISSING_SINCE: FeatureLevel = FeatureLevel::new(17);
 const UNPAIRED_CATEGORIES_REASON: &str = "it does not specify which features its pandas categories belong to";
 const CATEGORIES_ADVICE: &str =
     "state the categories in the order of their codes, with --categories NAME=A,B,C";
@@ -218,7 +216,6 @@ impl BoosterFile {
             feature_names: booster.feature_names.clone().unwrap_or_default(),
             correction: booster.correction.map(str::to_owned),
             declared,
-            since: if booster.missing.is_some() { MISSING_SINCE } else { TREE_ENGINE_SINCE },
         })
     }
 }

@@ -57,7 +57,7 @@ pub(crate) fn open(
 ) -> Result<OpenedEngine, Reason> {
     let in_python = |reason| open_in_python(runtime, path, options, reason);
     let is_code = matches!(PythonModelFormat::new(path), Ok(Some(PythonModelFormat::Code)));
-    if let Err(reason) = check_is_wanted(path, runtime.has_tree_engine) {
+    if let Err(reason) = check_is_wanted(path) {
         return in_python((!is_code).then(|| reason.to_string()));
     }
 

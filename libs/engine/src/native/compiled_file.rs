@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use starling_domain::FeatureLevel;
 use starling_domain::models::TensorSpec;
 use starling_tensors::elements;
 use starling_trees::plan::{Container, PlanFile};
@@ -21,11 +20,6 @@ use crate::onnx::output_kind::OutputKind;
 use crate::python::{Description, PLAN_BYTES_MAX};
 use crate::tensor::input_rules::InputRules;
 
-/// Feature level from which every node reads such files.
-pub(crate) const COMPILED_FILES_SINCE: FeatureLevel = FeatureLevel::new(16);
-/// Feature level from which every node reads plans of format 2.
-const FORMAT_2_SINCE: FeatureLevel = FeatureLevel::new(17);
-const FORMAT_3_SINCE: FeatureLevel = FeatureLevel::new(19);
 const COMPILED: Container = Container { magic: b"STARLING", format: 1 };
 
 /// The data is the description, the sample's raw contents for each input, and then the plan.
@@ -94,7 +88,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
 
     let sample = sample_bytes.into_iter().map(take).collect::<Result<Vec<_>, _>>()?;
     let plan_file = file.slice_ref(data);
-    let PlanFile { plan, library, format, .. } = PlanFile::read(&plan_file)?;
+    let PlanFile { plan, library, .. } = PlanFile::read(&plan_file)?;
     if !plan_scoring::fits(&plan, &declared) || input_rules.takes_parameters() {
         return Err(unsupported("it has inputs, outputs or parameters that only Python handles"));
     }
@@ -141,11 +135,6 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         feature_names,
         sample,
         correction,
-        since: match format {
-            1 => COMPILED_FILES_SINCE,
-            2 => FORMAT_2_SINCE,
-            _ => FORMAT_3_SINCE,
-        },
     })
 }
 
@@ -223,11 +212,9 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_file_is_refused_until_all_nodes_read_the_format_of_its_plan() {
-        for (format, level) in [(1, 16), (2, 17), (3, 19)] {
-            let model = read(file_with(&description(), format)).unwrap();
-            assert!(model.check_level(FeatureLevel::new(level)).is_ok());
-            assert!(model.check_level(FeatureLevel::new(level - 1)).is_err());
+    fn plans_of_all_formats_are_read() {
+        for format in 1..=3 {
+            assert!(read(file_with(&description(), format)).is_ok(), "{format}");
         }
     }
 

@@ -34,8 +34,8 @@ pub(crate) use booster::read_booster;
 pub(crate) use categories::CategoryCodes;
 pub(super) use model::TreeModel;
 pub(super) use session::TreeSession;
+use starling_domain::Signature;
 use starling_domain::models::DataType;
-use starling_domain::{FeatureLevel, Signature};
 use starling_tensors::elements::{Elements, float};
 use starling_trees::TreeError;
 
@@ -47,10 +47,6 @@ use crate::sessions::session::ModelSession;
 use crate::tensor::columns_out::OutputColumn;
 use crate::{EngineContext, LoadError};
 
-/// Feature level from which every node has the tree engine.
-pub const TREE_ENGINE_SINCE: FeatureLevel = FeatureLevel::new(13);
-/// Feature level from which every node knows `engine: native`, and compiles a project's own code for it.
-pub(crate) const OWN_CODE_SINCE: FeatureLevel = FeatureLevel::new(19);
 /// The most by which a compiled model's floats may differ from Python's, in the sense of [`is_close`].
 pub const TOLERANCE: f64 = 1e-6;
 const NATIVE: &str = "native";
@@ -65,7 +61,7 @@ pub fn is_required(path: &Path) -> bool {
     requested_engine(path).as_deref() == Some(NATIVE)
 }
 
-/// Refuses a new version with `engine: native` unless all nodes will run it in that engine. Blocking.
+/// Refuses a new version with `engine: native` unless it runs in that engine. Blocking.
 pub(super) fn check_required(
     runtime: &EngineContext,
     path: &Path,
@@ -73,11 +69,6 @@ pub(super) fn check_required(
 ) -> Result<(), LoadError> {
     if !is_required(path) || runtime.registered().is_some() || runtime.tries_own_code() {
         return Ok(());
-    }
-    if runtime.lowest_level < OWN_CODE_SINCE {
-        return Err("some nodes run a release without engine: native; upgrade all nodes first"
-            .to_owned()
-            .into());
     }
     let session = session.python_part();
     if session.trees().is_some() {
@@ -113,13 +104,11 @@ pub(super) fn check_requested_engine(path: &Path, kind: ModelKind) -> Result<(),
 }
 
 /// The error is the reason why the tree engine must leave the model alone.
-fn check_is_wanted(path: &Path, is_enabled: bool) -> Result<(), TreeError> {
-    let reason = match requested_engine(path).filter(|engine| engine != NATIVE) {
-        Some(engine) => format!("the version has engine: {engine}"),
-        None if is_enabled => return Ok(()),
-        None => "some nodes of an earlier release were in the cluster when it was loaded".to_owned(),
-    };
-    Err(TreeError::Unsupported(reason))
+fn check_is_wanted(path: &Path) -> Result<(), TreeError> {
+    match requested_engine(path).filter(|engine| engine != NATIVE) {
+        Some(engine) => Err(TreeError::Unsupported(format!("the version has engine: {engine}"))),
+        None => Ok(()),
+    }
 }
 
 /// Whether `path` is an XGBoost or LightGBM file, or a folder that has one and nothing that could be code. Blocking.
@@ -132,12 +121,10 @@ pub(super) fn is_booster_alone(path: &Path) -> bool {
 pub(super) fn open_booster(
     path: &Path,
     registered: Option<&Signature>,
-    is_enabled: bool,
 ) -> Option<Result<TreeModel, TreeError>> {
     let file = booster::BoosterFile::at(path)?;
     let engine_signature = registered.map(|registered| output_map::for_engine(path, registered));
-    let model =
-        check_is_wanted(path, is_enabled).and_then(|()| file.compile(path, engine_signature.as_deref()));
+    let model = check_is_wanted(path).and_then(|()| file.compile(path, engine_signature.as_deref()));
     Some(model.map_err(|error| match error {
         TreeError::Invalid(reason) if registered.is_some() => TreeError::Unsupported(reason),
         other => other,
@@ -148,36 +135,26 @@ pub(super) fn open_booster(
 /// file, so Python inspects it. But the engine is lenient with stored versions, so nodes would later run the file
 /// natively, with only a warning. Blocking.
 pub(super) fn check_native_load(path: &Path, signature: &Signature) -> Result<(), String> {
-    let is_enabled = true;
-    match open_booster(path, None, is_enabled) {
-        Some(Err(doubt)) if matches!(open_booster(path, Some(signature), is_enabled), Some(Ok(_))) => {
-            Err(format!(
-                "the native engine may predict wrongly, because {doubt}; or push it with --engine python"
-            ))
-        }
+    match open_booster(path, None) {
+        Some(Err(doubt)) if matches!(open_booster(path, Some(signature)), Some(Ok(_))) => Err(format!(
+            "the native engine may predict wrongly, because {doubt}; or push it with --engine python"
+        )),
         _ => Ok(()),
     }
 }
 
 /// Opens the file of `starling model compile` that is at or in `path`. Blocking.
-pub(super) fn open_compiled(runtime: &EngineContext, path: &Path) -> Result<TreeModel, String> {
-    if runtime.lowest_level < compiled_file::COMPILED_FILES_SINCE {
-        return Err(
-            "some nodes run a release that cannot read compiled models; upgrade all nodes first".to_owned()
-        );
-    }
+pub(super) fn open_compiled(path: &Path) -> Result<TreeModel, String> {
     let file = compiled_file_at(path).map_err(|error| error.to_string())?;
     let model = compiled_file::open(&file.ok_or("it is no longer a compiled model")?);
-    let model = model.map_err(|error| match error {
+    model.map_err(|error| match error {
         TreeError::Invalid(reason) => {
             format!("the compiled model is corrupt: {reason}; compile or copy it again")
         }
         TreeError::Unsupported(reason) => {
             format!("the compiled model cannot be read: {reason}; compile it again with this release")
         }
-    })?;
-    model.check_level(runtime.lowest_level)?;
-    Ok(model)
+    })
 }
 
 /// How closely a plan must match its library.

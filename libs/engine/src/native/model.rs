@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
-use starling_domain::{FeatureLevel, Signature};
 use starling_reason::Reason;
 use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, number};
@@ -38,8 +38,6 @@ pub(crate) struct TreeModel {
     pub(super) sample: Arc<CheckedRequest>,
     /// Describes how an earlier release predicted wrongly for this model, if it did.
     pub(super) correction: Option<String>,
-    /// Feature level from which every node loads the model's file, and gives these predictions.
-    pub(super) since: FeatureLevel,
 }
 
 #[expect(clippy::large_enum_variant, reason = "a model has one")]
@@ -149,16 +147,6 @@ impl TreeModel {
                 plan.predict_columns(&self.declared, &columns, rows, &[], threads)
             }
         }
-    }
-
-    /// Refuses a push that nodes of the level `lowest` would fail to load, or answer wrongly.
-    pub(crate) fn check_level(&self, lowest: FeatureLevel) -> Result<(), String> {
-        if lowest < self.since {
-            return Err(
-                "some nodes run a release that cannot serve this model; upgrade all nodes first".to_owned()
-            );
-        }
-        Ok(())
     }
 
     pub(super) fn has_category_codes(&self) -> bool {

@@ -119,7 +119,7 @@ mod tests {
             folder: folder.path(),
             fingerprint,
             registered,
-            lowest_level: FeatureLevel::new(17),
+            lowest_level: FEATURE_LEVEL_SUPPORTED,
         };
         cache(b"a", None).write(&valid_file());
         cache(b"b", Some(&own)).write(&valid_file());

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use serde::Deserialize;
 use serde_json::Value;
+use starling_domain::Signature;
 use starling_domain::models::{DataType, OutputClasses, Pick, TensorSpec};
-use starling_domain::{FeatureLevel, Signature};
 use starling_tensors::elements::{self, Elements};
 use starling_tensors::missing::{MISSING_TEXT, with_missing_texts};
 use starling_tensors::{Scalar, TensorBuilder, coercion};
@@ -20,8 +20,6 @@ use crate::tensor::columns_out::OutputColumn;
 
 /// The option's key in `starling.json`.
 pub const OUTPUT_MAP_OPTION: &str = "output_map";
-/// Feature level from which every node maps outputs.
-pub const OUTPUT_MAP_SINCE: FeatureLevel = FeatureLevel::new(17);
 const OUTPUTS_MAX: usize = 256;
 
 /// The outputs of a version, in the order of their names.
@@ -83,10 +81,6 @@ impl OutputMap {
             matches!(OutputRef::parse(&mapped.from, |_| false).element, Some(Element::Class(_)))
         };
         self.0.iter().any(picks_by_class)
-    }
-
-    pub(crate) fn names_classes(&self) -> bool {
-        self.0.iter().any(|mapped| mapped.is_by_name)
     }
 
     /// Finds the position of each element. `own` has the classes of the model's own outputs.

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use serde_json::json;
-use starling_domain::FeatureLevel;
 
 use super::run_folder::RunFolder;
 
@@ -18,8 +17,6 @@ const CONVERTED: &str = "sample-columns.json";
 /// sample.
 const PREDICTIONS_STEM: &str = "sample-predictions";
 const CONVERTED_PREDICTIONS: &str = "sample-predictions.json";
-/// Feature level from which nodes compare a version with its training predictions.
-pub const SAMPLE_PREDICTIONS_SINCE: FeatureLevel = FeatureLevel::new(18);
 
 /// The names that the table of training predictions may have, in order of preference.
 pub fn prediction_tables() -> impl Iterator<Item = String> {

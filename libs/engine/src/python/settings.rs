@@ -51,7 +51,7 @@ pub struct PythonSettings {
     pub is_node: bool,
 }
 
-/// The first words of the runner's warning about a fallback. Older nodes send them too.
+/// The first words of the runner's warning about a fallback. Nodes of the last release send them too.
 const FALLBACK_WARNING: &str = "This version does not load in the environment that its files describe";
 
 /// Whether a version with these warnings runs with different packages than its files ask for.

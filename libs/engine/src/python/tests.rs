@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_domain::FeatureLevel;
+use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::models::{TensorSpec, VersionSettings};
 use starling_reason::Reason;
 
@@ -279,12 +279,10 @@ fn a_model_that_cannot_be_loaded_reports_the_reason() {
 }
 
 #[test]
-fn a_push_that_requires_the_native_engine_waits_for_all_nodes_and_must_compile() {
+fn a_push_that_requires_the_native_engine_must_compile() {
     let model = python_model(DOUBLES);
     fs::write(model.path().join("starling.json"), r#"{"engine": "native"}"#).unwrap();
-    for (level, reason) in [(18, "upgrade all nodes first"), (19, "use --engine python")] {
-        let runtime = runtime_with_python().for_cluster_at(FeatureLevel::new(level));
-        let error = runtime.inspect(model.path(), &VersionSettings::default()).unwrap_err().to_string();
-        assert!(error.contains(reason), "{error}");
-    }
+    let runtime = runtime_with_python().for_cluster_at(FEATURE_LEVEL_SUPPORTED);
+    let error = runtime.inspect(model.path(), &VersionSettings::default()).unwrap_err().to_string();
+    assert!(error.contains("use --engine python"), "{error}");
 }

@@ -22,7 +22,6 @@ pub use envelope::{Envelope, Unwrapped};
 pub use json_values::{column_of_json, fields_of, is_record, texts_of_json, value_at};
 use serde::{Deserialize, Serialize};
 pub(crate) use session::RemoteSession;
-use starling_domain::FeatureLevel;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_proto::inference::ModelInferRequest;
 pub use starling_proto::peer::raw_body::Form as BodyForm;
@@ -35,10 +34,6 @@ use crate::runs::run_stop::RunStop;
 use crate::tensor::columns_out::OutputColumn;
 
 pub const REMOTE_FILE: &str = "starling-remote.json";
-/// Feature level from which every node serves remote versions.
-pub const REMOTES_SINCE: FeatureLevel = FeatureLevel::new(17);
-/// Feature level from which every node forwards raw request bodies to the service, and can omit optional inputs.
-pub const RAW_BODIES_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// Replaces the node's `max_run_time`, because the service's `timeout` limits each call.
 pub const REMOTE_RUN_TIME_MAX: Duration = Duration::from_hours(24);
 /// The keys under which a body may have a list of rows.

@@ -4,16 +4,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use starling_domain::FeatureLevel;
-use starling_domain::models::{CONTRACTS_SINCE, DataType, TensorSpec};
+use starling_domain::models::{DataType, TensorSpec};
 
 use super::contract::Exchange;
 use super::declared_inputs::DeclaredInputs;
 use super::sample::{Sample, SampleBody};
 use super::session::inputs_of;
-use super::{
-    CallMetadata, CallerParts, ONLY_INPUT, RAW_BODIES_SINCE, RemoteCall, RemoteLink, RemoteMetadata,
-};
+use super::{CallMetadata, CallerParts, ONLY_INPUT, RemoteCall, RemoteLink, RemoteMetadata};
 use crate::LoadError;
 use crate::outputs::output_map::OutputMap;
 use crate::outputs::output_ref::OutputRef;
@@ -33,17 +30,15 @@ pub(super) struct ServiceDescription {
 }
 
 /// Finds the inputs, calls the service with the sample if there is one, and infers undeclared outputs from the
-/// response. `level` is the lowest feature level of all nodes: the features of the oldest release. Blocking.
+/// response. Blocking.
 pub(super) fn describe_service(
     link: &RemoteLink,
     folder: &Path,
     map: Option<&OutputMap>,
-    level: FeatureLevel,
 ) -> Result<ServiceDescription, LoadError> {
     let service = link.service().map_err(String::from)?;
     let mut metadata = service.metadata()?;
     let mut warnings = Vec::from_iter(metadata.notice.take());
-    make_required_if_nodes_are_old(&mut metadata.inputs, level);
     let declared = DeclaredInputs::new(folder)?;
     if metadata.takes_messages {
         if map.is_some() || !declared.is_empty() || Sample::read(folder)?.is_some() {
@@ -64,19 +59,17 @@ pub(super) fn describe_service(
         let SampleBody { mut body, inputs, left_out, vector_length } =
             SampleBody::read(folder, metadata.envelope.as_ref())?;
         metadata.inputs = declared.override_inferred(inputs)?;
-        if level >= CONTRACTS_SINCE {
-            match (vector_length, declared.shape(ONLY_INPUT)) {
-                // The user has declared the input as a vector, so the list is one row.
-                (Some(_), Some([_])) => body.rows = None,
-                (Some(length @ 2..), None) => undecided_length = Some(length as i64),
-                _ => {}
-            }
+        match (vector_length, declared.shape(ONLY_INPUT)) {
+            // The user has declared the input as a vector, so the list is one row.
+            (Some(_), Some([_])) => body.rows = None,
+            (Some(length @ 2..), None) => undecided_length = Some(length as i64),
+            _ => {}
         }
         warnings.extend(left_out_warning(left_out, &metadata.inputs));
         sample_rows = body.rows.unwrap_or(1) as usize;
         (None, Ok(Vec::new()), CallerParts { body: Some(body), ..CallerParts::default() })
     } else if let Some(sample) = Sample::read(folder)? {
-        let sample = fit_sample(sample, &metadata.inputs, &declared, level)?;
+        let sample = fit_sample(sample, &metadata.inputs, &declared)?;
         metadata.inputs.clone_from(&sample.inputs);
         let request = sample.to_send().ok_or_else(|| {
             "the first rows of the sample lack a list, or do not fit the service's types".to_owned()
@@ -96,11 +89,7 @@ pub(super) fn describe_service(
     let sources = map.iter().flat_map(|map| &map.0).map(|it| OutputRef::parse(&it.from, is_declared).output);
     let sources = distinct(sources);
     let stop = RunStop::new().map_err(|error| error.to_string())?;
-    let parts = CallerParts {
-        is_sample: level >= CONTRACTS_SINCE,
-        may_be_vector: undecided_length.is_some(),
-        ..parts
-    };
+    let parts = CallerParts { is_sample: true, may_be_vector: undecided_length.is_some(), ..parts };
     let terms = CallMetadata { parts: Arc::new(parts), ..CallMetadata::default() };
     let refused = |error: RunError| format!("the service does not answer the sample: {error}");
     let inputs = inputs.map_err(refused)?;
@@ -140,27 +129,12 @@ pub(super) fn describe_service(
     Ok(ServiceDescription { own: metadata, sample, warnings, exchange: answer.exchange })
 }
 
-fn make_required_if_nodes_are_old(inputs: &mut [TensorSpec], level: FeatureLevel) {
-    if level < RAW_BODIES_SINCE {
-        for input in inputs {
-            input.optional = false;
-        }
-    }
-}
-
-/// Gives the sample the inputs that the user or else the server declares, as far as all nodes support them.
+/// Gives the sample the inputs that the user or else the server declares.
 fn fit_sample(
     mut sample: Sample,
     server_inputs: &[TensorSpec],
     declared: &DeclaredInputs,
-    level: FeatureLevel,
 ) -> Result<Sample, LoadError> {
-    // A node of an earlier release would round FP32 inputs before it sends them to the service, so use FP64.
-    for input in
-        sample.inputs.iter_mut().filter(|it| level < RAW_BODIES_SINCE && it.data_type == DataType::Fp32)
-    {
-        input.data_type = DataType::Fp64;
-    }
     let inputs = if declared.is_empty() {
         server_inputs.to_vec()
     } else {
@@ -169,7 +143,6 @@ fn fit_sample(
     if !inputs.is_empty() {
         sample = sample.for_inputs(&inputs)?;
     }
-    make_required_if_nodes_are_old(&mut sample.inputs, level);
     Ok(sample)
 }
 

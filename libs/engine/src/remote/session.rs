@@ -13,9 +13,7 @@ use starling_reason::Reason;
 use super::contract::Contract;
 use super::push::{ServiceDescription, describe_service, distinct};
 use super::sample::Sample;
-use super::{
-    CallMetadata, REMOTES_SINCE, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata, RemoteResponse,
-};
+use super::{CallMetadata, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata, RemoteResponse};
 use crate::input_lengths::uneven_columns;
 use crate::onnx::output_kind::OutputKind;
 use crate::outputs::output_classes::{self, OwnOutput};
@@ -66,11 +64,6 @@ impl RemoteSession {
         map: Option<OutputMap>,
     ) -> Result<Self, LoadError> {
         let link = RemoteLink::from_version(runtime, path).map_err(String::from)?;
-        if runtime.lowest_level < REMOTES_SINCE {
-            return Err("some nodes run a release without remote versions; upgrade all nodes first"
-                .to_owned()
-                .into());
-        }
 
         let mut contract = None;
         let (declared, sample, warnings, map, service_classes) = match runtime.registered() {
@@ -86,7 +79,7 @@ impl RemoteSession {
             }
             None => {
                 let ServiceDescription { own, sample, mut warnings, exchange } =
-                    describe_service(&link, path, map.as_ref(), runtime.lowest_level)?;
+                    describe_service(&link, path, map.as_ref())?;
                 let RemoteMetadata { inputs, mut outputs, has_no_batch_axis, .. } = own;
                 let (map, service_classes) = resolve_map(map, &outputs, path)?;
                 if let Some(map) = &map {

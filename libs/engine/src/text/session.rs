@@ -90,14 +90,6 @@ impl TextSession {
         if runtime.registered().is_none() {
             fields::check(&folder)?;
         }
-        if runtime.has_older_nodes()
-            && (folder.settings.task.is_some() || folder.settings.max_tokens.is_some())
-        {
-            return Err(
-                "older nodes know neither --task nor --max-tokens; use them when all nodes are upgraded"
-                    .to_owned(),
-            );
-        }
 
         let without_path = |reason: String| reason.replace(&*files.folder.to_string_lossy(), "the folder");
         let (session, quantises) = match &files.graph {
@@ -232,7 +224,7 @@ impl TextSession {
 }
 
 /// Opens the head, which turns the graph's output into embeddings or scores. Uses the legacy head, that of release
-/// 4f25d02, if only it has the signature that was registered, or that older nodes in the cluster expect.
+/// 4f25d02, if only it has the signature that was registered.
 /// Also returns whether the head's predictions can differ from those of that release.
 fn open_head(
     runtime: &EngineContext,
@@ -256,14 +248,6 @@ fn open_head(
     }
     let current = current?;
     let is_corrected = !current.has_outputs_of(&legacy) || current.prompts != legacy.prompts;
-    if runtime.has_older_nodes() && !declares(&current, &legacy.signature()) {
-        if is_corrected {
-            let reason = "older nodes would ignore its truncate_dim, activation_fn, model_type or prompts";
-            return Err(format!("{reason}; push this folder when all nodes are upgraded"));
-        }
-        return Ok((legacy, false));
-    }
-
     Ok((current, is_corrected))
 }
 

@@ -39,7 +39,6 @@ pub struct PlanFile {
     pub plan: Plan,
     /// The library whose model it is, such as `XGBoost`.
     pub library: String,
-    pub format: u32,
     /// The trees of each member (a predictor with its features and steps), in the order in which the members run.
     pub(super) trees: Vec<Option<Ensemble>>,
 }
@@ -220,7 +219,7 @@ impl PlanFile {
             own_code,
             score_shift: 0.0,
         };
-        Ok(Self { plan, library, format, trees })
+        Ok(Self { plan, library, trees })
     }
 }
 

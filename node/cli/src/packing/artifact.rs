@@ -10,11 +10,8 @@ use sha2::{Digest, Sha256};
 use starling_api::version_settings::{LiveOptions, ModelOptions, VersionSpec};
 use starling_connectors::sources;
 use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
-use starling_engine::json_outputs::JSON_OUTPUTS_OPTION;
 use starling_engine::mlserver::{SETTINGS_FILE, SETTINGS_OPTION, SETTINGS_OPTION_NAME};
-use starling_engine::outputs::output_classes::CLASSES_OPTION;
-use starling_engine::outputs::output_map::OUTPUT_MAP_OPTION;
-use starling_engine::remote::{INPUTS_OPTION, REMOTE_FILE, RemoteFile};
+use starling_engine::remote::{REMOTE_FILE, RemoteFile};
 use starling_engine::{SAMPLE_TABLES, prediction_tables};
 use starling_proto::admin::Origin;
 use tempfile::{NamedTempFile, TempDir};
@@ -40,18 +37,6 @@ pub struct LocalArtifact {
     pub choice: Option<String>,
     /// The source of the model, if it should be stored with the version.
     pub origin: Option<Origin>,
-    /// Whether the option `columns` is set, which a node of an earlier release would ignore.
-    pub names_columns: bool,
-    /// Whether the option `outputs` is set, which a node of an earlier release would ignore.
-    pub maps_outputs: bool,
-    /// Whether the option `json_outputs` is set.
-    pub has_json_outputs: bool,
-    /// Whether the option `mlserver_settings` is set.
-    pub is_mlserver_class: bool,
-    /// Whether the option `remote_inputs` is set.
-    pub declares_inputs: bool,
-    /// Whether the option `classes` is set.
-    pub names_classes: bool,
     // These two are held only so that the temporary files that `source` reads are not deleted.
     _options_file: Option<Arc<NamedTempFile>>,
     _folder: Option<Arc<TempDir>>,
@@ -202,16 +187,9 @@ impl LocalArtifact {
         let inherited = inherited
             .map_err(|error| CliError::Local(format!("the live version's {OPTIONS_FILE}: {error}")))?;
         let merged = options.added_to(inherited.unwrap_or(file_options));
-        let class_settings = merged.get(SETTINGS_OPTION).and_then(Value::as_str);
-        let is_mlserver_class = class_settings.is_some();
-        if let Some(name) = class_settings {
+        if let Some(name) = merged.get(SETTINGS_OPTION).and_then(Value::as_str) {
             crate::commands::models::import_mlserver::leave_out_other_models(&mut contents, name);
         }
-        let names_classes = merged.contains_key(CLASSES_OPTION);
-        let declares_inputs = merged.contains_key(INPUTS_OPTION);
-        let maps_outputs = merged.contains_key(OUTPUT_MAP_OPTION);
-        let has_json_outputs = merged.contains_key(JSON_OUTPUTS_OPTION);
-        let names_columns = merged.contains_key("columns");
         let text = Value::Object(merged).to_string();
         let file = NamedTempFile::new()
             .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file))
@@ -221,12 +199,6 @@ impl LocalArtifact {
         Ok(Self {
             unused: self.unused,
             choice: self.choice,
-            names_columns,
-            maps_outputs,
-            has_json_outputs,
-            is_mlserver_class,
-            declares_inputs,
-            names_classes,
             _options_file: Some(Arc::new(file)),
             ..Self::new(Source::Bundle(contents))?
         })
@@ -259,10 +231,6 @@ impl LocalArtifact {
         Ok(Self { source, sha256, size_bytes, ..self })
     }
 
-    pub fn has_sample_predictions(&self) -> bool {
-        matches!(&self.source, Source::Bundle(it) if it.is_saved_by_python() && it.has_sample_predictions())
-    }
-
     fn new(source: Source) -> Result<Self, CliError> {
         let mut counted = HashingWriter { hasher: Sha256::new(), size_bytes: 0 };
         source.write_to(&mut counted)?;
@@ -283,12 +251,6 @@ impl LocalArtifact {
             unused: None,
             choice: None,
             origin: None,
-            names_columns: false,
-            maps_outputs: false,
-            has_json_outputs: false,
-            is_mlserver_class: false,
-            declares_inputs: false,
-            names_classes: false,
             _options_file: None,
             _folder: None,
         }

@@ -149,7 +149,7 @@ pub async fn fetch(
     let path = model_sources::unpack_compressed(&fetched, scratch.path())?;
 
     // If the model's kind is not known, as for an archive, it is treated as if it had code.
-    require_trust(source, ModelKind::running(&path, None, true).ok(), trust_code)?;
+    require_trust(source, ModelKind::running(&path, None).ok(), trust_code)?;
 
     Ok(LocalCopy {
         path,

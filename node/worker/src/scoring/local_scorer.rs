@@ -313,7 +313,7 @@ fn open(
             (file, downloaded)
         };
 
-    let kind = ModelKind::running(&path, runtime_options.registered.as_deref(), true)
+    let kind = ModelKind::running(&path, runtime_options.registered.as_deref())
         .map_err(|error| invalid(error.to_string()))?;
     if kind.needs_python() && !may_be_code {
         return Err(ScoringError::Setup(format!(

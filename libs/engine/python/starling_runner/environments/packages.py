@@ -15,7 +15,7 @@ from .declared import MLMODEL, PROJECT, REQUIREMENTS, UV_LOCK
 from .environments import Recipe, environment, local_digest
 from ..errors import NotServable
 from .installers import NoInterpreter, python_in
-from ..loaded import PACKAGE_LISTS_SINCE, Version
+from ..loaded import Version
 
 # Names the open file in which an interpreter finds what the one before it has handed over.
 HANDED_OVER = "STARLING_HANDED_OVER"
@@ -41,7 +41,7 @@ def choose(version: Version) -> Choice:
     if version.packages is not None:
         return Choice.LISTED
     if version.registered is None:
-        return Choice.RESOLVED if version.lowest_level >= PACKAGE_LISTS_SINCE else Choice.DECLARED
+        return Choice.RESOLVED
     return Choice.DECLARED_OR_EARLIER if version.may_fall_back else Choice.DECLARED
 
 
@@ -81,9 +81,6 @@ def enter_declared(version: Version, order: dict[str, Any], files: list[int]) ->
         recipe = declared_recipe(declared.package_files(as_released=True))
         if recipe == earlier_recipe():
             enter(replace(recipe, is_only=True), order, files, {})
-        elif version.has_older_nodes and replace(recipe, local="") != earlier_recipe():
-            versions.warn(f"Some nodes run an earlier release, so {earlier_words()}. Upgrade all nodes.")
-            enter(earlier_recipe(), order, files, {})
         else:
             start = {"interpreter": sys.executable, "variables": dict(os.environ), "folder": os.path.abspath("..")}
             enter(recipe, order, files, start if may_fall_back else {})

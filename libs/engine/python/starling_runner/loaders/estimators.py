@@ -9,8 +9,8 @@ from typing import Any
 import numpy
 
 from ..errors import NotServable
-from ..loaded import PICKLED_TENSORS_SINCE, Version, class_names
-from . import boosters, encoders, labels, unused_files
+from ..loaded import class_names
+from . import boosters, encoders, labels
 from .features import Estimator, Feature, same_name
 from .independence import is_within, package_of
 
@@ -18,8 +18,6 @@ from .independence import is_within, package_of
 SCORES = ("decision_function", "score_samples")
 # The first of these that a model has gives its default response.
 METHODS = ("predict", "transform", *SCORES)
-# Older nodes refuse a pickle that has PyTorch's mark within so many bytes.
-HEAD_BYTES = 4096
 
 
 def is_time_series(model: Any) -> bool:
@@ -65,10 +63,6 @@ def described(model: Any) -> Estimator:
 
 
 def read_object(file: str) -> Any:
-    with open(file, "rb") as saved:
-        head = saved.read(HEAD_BYTES)
-    if head.startswith(b"\x80") and unused_files.PYTORCH_MARK in head:
-        Version.read().require_level(PICKLED_TENSORS_SINCE, "a pickle with tensors of PyTorch")
     if not is_of_skops(file):
         import joblib
 

@@ -8,7 +8,7 @@ import numpy
 import pandas
 
 from ..errors import NotServable, WrongInput
-from ..loaded import TRAINING_TYPES_SINCE, Loaded, Version
+from ..loaded import Loaded, Version
 from . import estimators, ways
 
 # Each call computes all periods up to its last one.
@@ -22,16 +22,15 @@ ADVICE = (
 
 
 def ways_to_call(results: Any, version: Version) -> Iterator[Callable[[], Loaded]]:
-    yield lambda: as_forecaster(results, version)
+    yield lambda: as_forecaster(results)
     # Earlier releases gave the sample to `predict`.
-    if (version.registered is not None or version.lowest_level < TRAINING_TYPES_SINCE) and hasattr(results, "predict"):
+    if version.registered is not None and hasattr(results, "predict"):
         yield from ways.ways_to_call(estimators.described(results), version)
 
 
-def as_forecaster(results: Any, version: Version) -> Loaded:
+def as_forecaster(results: Any) -> Loaded:
     if hasattr(results, "fit"):
         raise NotServable("it is a time series model that is not fitted; save the results that its `fit` returns")
-    version.require_level(TRAINING_TYPES_SINCE, "a time series model without a model.py")
 
     def predict(rows: Any, parameters: dict[str, Any] | None = None) -> dict[str, Any]:
         horizon = horizon_of((parameters or {}).get("horizon", 1))

@@ -16,7 +16,6 @@ from typing import Any
 from urllib.parse import unquote
 
 from .. import errors, versions
-from ..loaded import CODE_FOLDERS_SINCE, Version
 from . import hints
 
 SOURCE_FOLDER = "src"
@@ -141,7 +140,7 @@ class OwnCode:
         specs = (finder.find_spec(name, path if finder is PathFinder else None, target) for finder in finders)
         return next(filter(None, specs), None)
 
-    def report(self, version: Version) -> None:
+    def report(self) -> None:
         """Names what the model has imported from outside. An import that its sample does not reach is not seen."""
         outside: dict[str, list[str]] = {}
         for name, file in top_modules(self.earlier):
@@ -149,19 +148,12 @@ class OwnCode:
             if source.origin is Origin.OUTSIDE:
                 place = f"a copy of {source.tree}" if source.tree else folder_of(name, file)
                 outside.setdefault(place, []).append(f"'{name}'")
-            elif version.registered is None and self.is_found_only_here(name, file):
-                version.require_level(CODE_FOLDERS_SINCE, f"a model that imports {os.path.relpath(file, self.root)}")
         for place, names in outside.items():
             versions.warn(
                 f"The model imports {versions.some_of(names)} from {place}, which is neither in the version nor an "
                 "installed release, so its predictions change with that code. Put the code into the model's folder or "
                 f"its {SOURCE_FOLDER}/, and push that folder."
             )
-
-    def is_found_only_here(self, name: str, file: str) -> bool:
-        folder = folder_of(name, file)
-        of_model = {os.path.abspath(entry) for entry in sys.path if entry not in self.folders}
-        return os.path.join(folder, "") in self.folders and folder not in of_model
 
 
 def prefer_own(step_files: Sequence[str]) -> OwnCode:

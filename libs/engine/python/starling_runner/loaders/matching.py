@@ -9,7 +9,7 @@ from typing import Any
 import numpy
 
 from ..errors import NotServable
-from ..loaded import OPTIONAL_KEYS_SINCE, RARE_NONE_SINCE, Call, Loaded, Version
+from ..loaded import Call, Loaded, Version
 from ..serving import answers, arrays
 from ..serving.forms import Alone
 from . import absent_keys, precision_trial, sample_gaps, samples
@@ -74,7 +74,6 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
 
     with_none = sample_gaps.inputs_needing_none(estimator.model, calling(base, arranged(by_label)).predict, sample)
     for label in filter(by_label.__contains__, with_none):
-        version.require_level(RARE_NONE_SINCE, "a RareLabelEncoder that was trained on None")
         by_label[label] = replace(by_label[label], missing=None)
     prepare, unprepared = arranged(by_label), base
     base = calling(base, prepare)
@@ -96,13 +95,10 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     if estimator.takes == "records":
         proposed = absent_keys.proposed(estimator.model, sample, [label for label in order if label not in unread])
         absent_as = absent_keys.checked(proposed, estimator.predict, prepare(sample.copy()))
-        if version.lowest_level >= OPTIONAL_KEYS_SINCE:
-            optional |= {label for label, substitute in absent_as.items() if substitute != absent_keys.NOTHING}
+        optional |= {label for label, substitute in absent_as.items() if substitute != absent_keys.NOTHING}
     if version.registered is not None:
         names = {spec["name"] for spec in version.registered["inputs"] if spec["optional"]}
         optional = {label for label in sample if str(label) in names}
-    elif version.has_older_nodes:
-        optional = set()
 
     columns = [
         replace(

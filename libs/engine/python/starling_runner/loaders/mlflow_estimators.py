@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy
 
-from ..loaded import TRAINING_TYPES_SINCE, Loaded, Version, class_names
+from ..loaded import Loaded, Version, class_names
 from ..serving.json_values import plain
 from . import estimators, samples, ways
 from .features import Estimator
@@ -40,12 +40,8 @@ class Unsigned:
         self.has_rows = has_sample or example is not None
 
     def ways_to_call(self, version: Version, earlier: Iterable[Way]) -> Iterator[Way]:
-        """`earlier` are the ways that pass the rows through MLflow, as releases below feature level 17 do."""
+        """`earlier` are the ways that pass the rows through MLflow, which a stored version may need."""
         earlier = earlier if self.has_rows else ()
-        if version.lowest_level < TRAINING_TYPES_SINCE:
-            yield partial(refuse_for_older_nodes, version)
-            yield from earlier
-            return
         try:
             variants = self.variants()
         except Exception:
@@ -116,11 +112,6 @@ def as_sample(example: Any) -> Iterator[None]:
         yield
     finally:
         os.remove(SAMPLE_JSON)
-
-
-def refuse_for_older_nodes(version: Version) -> Any:
-    """This is the reason that is shown if none of the earlier ways works."""
-    version.require_level(TRAINING_TYPES_SINCE, "this MLflow model without a signature")
 
 
 def with_warning(way: Way, estimator: Estimator, version: Version) -> Loaded:

@@ -84,8 +84,6 @@ def ways_through_mlflow(model: Any, version: Version) -> Iterator[Callable[[], L
     if categorical:
         # This is the reason that is shown if none of the following ways works.
         yield refuse_categories
-    if version.has_older_nodes:
-        yield as_before
     if example is None and schema is None:
         raise NotServable(f"it was logged with neither a signature nor an input_example; {SAMPLE_NEEDED}")
     if schema is not None and schema.is_tensor_spec() and not hasattr(example, "columns"):

@@ -55,5 +55,5 @@ def load_code(version):
 
         return over_rows(loaded, predict, version)
     if event_loop.is_async(predict):
-        loaded = event_loop.with_event_loop(loaded, version)
+        loaded = event_loop.with_event_loop(loaded)
     return sample_gaps.with_warning(loaded)

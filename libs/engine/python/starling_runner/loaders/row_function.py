@@ -12,7 +12,7 @@ from typing import Any
 
 from .. import event_loop, versions
 from ..errors import Declined, NotServable
-from ..loaded import ROW_FUNCTIONS_SINCE, Loaded, Version
+from ..loaded import Loaded, Version
 from ..serving.json_values import plain
 from .row_fields import Rows, all_fields, schema_of
 from .row_results import adapter_of, as_annotated, encoded, problem_in, with_output_types
@@ -23,7 +23,6 @@ QUERY_TYPES = (bool, int, float, str, type(None))
 
 def over_rows(loaded: Loaded, function: Callable[..., Any], version: Version) -> Loaded:
     """`loaded.predict` calls `function` with one row and the parameters. The result takes all rows of a run."""
-    version.require_level(ROW_FUNCTIONS_SINCE, "`predict_row`")
     row_class = row_class_of(function)
     check_further_arguments(function, version)
     form = Rows(schema_of(row_class) if row_class else {}, sample_rows(loaded.samples))

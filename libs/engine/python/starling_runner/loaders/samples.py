@@ -9,7 +9,6 @@ from typing import Any
 import numpy
 
 from ..errors import NotServable
-from ..loaded import TYPED_SAMPLES_SINCE, Version
 
 # The node has read the sample as `starling run` reads a table, and has written its columns here.
 CONVERTED_FILE = "../sample-columns.json"
@@ -169,14 +168,12 @@ def read_with_pandas() -> Any:
         has_nulls = matrix.dtype.kind == "O" and not any(isinstance(cell, str) for cell in matrix.flat)
         return matrix.astype(float) if has_nulls else matrix
     if is_typed_array(rows):
-        Version.read().require_level(TYPED_SAMPLES_SINCE, "a sample with `dtypes`")
         return numpy.asarray(rows["array"], dtype=rows["dtypes"])
     import pandas
 
     if is_typed(rows):
         from .typed_samples import table_of
 
-        Version.read().require_level(TYPED_SAMPLES_SINCE, "a sample with `dtypes`")
         return table_of(rows)
     if isinstance(rows, dict):
         # MLflow's scoring server takes a table under one of these keys.

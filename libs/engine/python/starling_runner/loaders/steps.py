@@ -10,7 +10,7 @@ from typing import Any
 
 from .. import versions
 from ..errors import NotServable
-from ..loaded import MORE_STEPS_SINCE, OBSERVED_NAMES_SINCE, STEPS_SINCE, Loaded, Version
+from ..loaded import Loaded, Version
 from . import (
     boosters,
     chains,
@@ -64,7 +64,6 @@ def ways_of_object(model: Any, version: Version) -> Ways:
 
 def ways_to_call(stated: Sequence[dict[str, Any]], version: Version) -> Ways:
     """`stated` is as `Step` in libs/engine/src/bundle/steps.rs has it."""
-    version.require_level(STEPS_SINCE, "a model with `steps`")
     steps, has_unused = read_steps(stated, version)
     chains.check(steps[0].saved, steps[-1].saved, version)
     if chains.needs_transform(steps[-1].saved, version):
@@ -72,9 +71,7 @@ def ways_to_call(stated: Sequence[dict[str, Any]], version: Version) -> Ways:
 
         steps.append(Step("features", FunctionTransformer()))
     body, tail = split(steps)
-    *earlier, last = body
-    if tail or last.alone or earlier and last.is_booster or any(step.columns for step in body):
-        version.require_level(MORE_STEPS_SINCE, "boosters, named columns, calibrators, thresholds or names as `steps`")
+    last = body[-1]
     ending = None
     if len(steps) == 1 and not last.alone and not version.precedes_a_model:
         ways = ways_of_object(last.saved, version)
@@ -202,7 +199,6 @@ def joined(body: Sequence[Step], version: Version) -> Estimator:
     linked, is_corrected = with_links(steps, version)
     correction = NOW_DENSE if is_corrected else None
     if any(isinstance(step.saved, ForColumns) and step.saved.is_observed for step in steps):
-        version.require_level(OBSERVED_NAMES_SINCE, "steps that take the columns of an own step by their names")
         correction = NOW_BY_NAME
     # For a booster it only describes the steps, and is never called.
     model = replace(estimators.described(Pipeline(linked)), correction=correction)

@@ -14,7 +14,7 @@ from typing import Any
 
 from .. import versions
 from ..errors import Misfit
-from ..loaded import NESTED_PREDICTIONS_SINCE, TRAINING_PREDICTIONS_SINCE, Version
+from ..loaded import Version
 from ..serving import answers, json_values
 
 # The node has read the table as it reads a sample, unless it was built without tables.
@@ -60,7 +60,6 @@ def rows_compared(runs: Any, kind: str, version: Version) -> int:
         versions.warn(f"{CSV_FILE} is not compared with a model.py, which takes golden samples instead.")
         return 0
     try:
-        version.require_level(TRAINING_PREDICTIONS_SINCE, "a model with training predictions")
         try:
             return compare(runs, read(), kind, version.follows_a_model)
         except Misfit as error:
@@ -74,7 +73,7 @@ def rows_compared(runs: Any, kind: str, version: Version) -> int:
 
 
 def compare_by_value(runs: Any, kind: str, version: Version, first_error: Misfit) -> int:
-    """The second try, for outputs that hold JSON or bytes. Older nodes make only the first one."""
+    """The second try, for outputs that hold JSON or bytes."""
     if all(spec["datatype"] != "BYTES" for spec in runs.outputs):
         raise first_error
     name = next(filter(os.path.isfile, FILES))
@@ -84,11 +83,9 @@ def compare_by_value(runs: Any, kind: str, version: Version, first_error: Misfit
     except (ValueError, TypeError, AttributeError):
         raise first_error from None
     try:
-        rows = compare(runs, expected, kind, version.follows_a_model, by_value=True)
+        return compare(runs, expected, kind, version.follows_a_model, by_value=True)
     except Misfit as error:
         raise (error if version.registered is None else first_error) from None
-    version.require_level(NESTED_PREDICTIONS_SINCE, "a model whose training predictions hold JSON or bytes")
-    return rows
 
 
 def ask_for_them(is_in_doubt: bool, version: Version) -> None:

@@ -58,8 +58,6 @@ def new_ways(
         features = one.features(())
         if features is None or one.takes == "records" and len(features) > KEYS_MAX:
             raise NotServable(f"it does not specify how many features it takes; {SAMPLE_NEEDED}")
-        if version.has_older_nodes and version.registered is None:
-            features = [replace(feature, is_dropped=False) for feature in features]
         advised = replace(base, advice=f"it takes more than numbers; {SAMPLE_NEEDED}", is_sample_made_up=True)
         return for_rows(advised, one, version, made_up_rows(features), tries)
 

@@ -1,14 +1,12 @@
 """Splits what `predict` returns into named outputs, and writes values that fit no tensor as JSON."""
 
 import json
-import sys
 from collections.abc import Iterable
 from typing import Any
 
 from ..errors import NotServable
-from ..loaded import TRAINING_TYPES_SINCE, Version
 from .forms import is_of_pandas
-from .json_values import is_missing, is_object, plain, was_writable
+from .json_values import is_missing, is_object, plain
 
 # Most fields of one call that the sample did not produce.
 EXTRAS_MAX = 64
@@ -104,24 +102,12 @@ def as_json_texts(name: str, values: Any, keeps_strings: bool = False) -> list[s
 
 
 def json_correction(fields: dict[str, Any]) -> str | None:
-    """The correction for an answer to the sample that has JSON. Refuses a push if older nodes cannot write it."""
+    """The correction for an answer to the sample that has JSON."""
     correction = None
     for name, values in fields.items():
-        cells, nested = list(values) if may_hold_objects(values) else [], is_nested(values)
-        if not nested and not any(map(is_object, cells)):
-            continue
-        correction = f"its output '{name}' is now always valid JSON"
-        if not was_written(cells, nested):
-            Version.read().require_level(TRAINING_TYPES_SINCE, f"the types of values in its output '{name}'")
+        if is_nested(values) or may_hold_objects(values) and any(map(is_object, values)):
+            correction = f"its output '{name}' is now always valid JSON"
     return correction
-
-
-def was_written(cells: list[Any], nested: bool) -> bool:
-    """Whether releases below feature level 17 can write the rows of an output. Only lists were written without numpy."""
-    if nested:
-        return was_writable(cells, nested)
-    others = [cell for cell in cells if not is_missing(cell) and not isinstance(cell, bytes)]
-    return "numpy" in sys.modules and not any(map(is_list, others)) and was_writable(others, nested)
 
 
 def extra_texts(fields: dict[str, Any], rows: int) -> dict[str, list[str | None]]:

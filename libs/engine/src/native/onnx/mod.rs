@@ -18,7 +18,7 @@ use starling_trees::{Ensemble, Precision, Scorer, SplitTest, TreeError, unsuppor
 
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
-use super::{TREE_ENGINE_SINCE, TreeSession, agree, check_is_wanted};
+use super::{TreeSession, agree, check_is_wanted};
 use crate::onnx::onnx_messages::{NodeProto, graph_of, has_operator};
 use crate::onnx::onnx_session::OnnxSession;
 use crate::runs::run_stop::RunStop;
@@ -40,10 +40,9 @@ pub(crate) fn try_native_session(
     onnx: &mut OnnxSession,
     path: &Path,
     threads: usize,
-    is_enabled: bool,
 ) -> Option<Result<TreeSession, TreeError>> {
     let has_trees = has_operator(path, ENSEMBLE);
-    has_trees.then(|| check_is_wanted(path, is_enabled).and_then(|()| compile(onnx, path, threads)))
+    has_trees.then(|| check_is_wanted(path).and_then(|()| compile(onnx, path, threads)))
 }
 
 fn compile(onnx: &mut OnnxSession, path: &Path, threads: usize) -> Result<TreeSession, TreeError> {
@@ -89,7 +88,6 @@ fn compile(onnx: &mut OnnxSession, path: &Path, threads: usize) -> Result<TreeSe
         feature_names: onnx.feature_names(),
         sample: Arc::new(rows_at_thresholds(&declared, &ensemble, 1)),
         correction: None,
-        since: TREE_ENGINE_SINCE,
         declared,
     };
     let mut session = TreeSession::new(model, threads);

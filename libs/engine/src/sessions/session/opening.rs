@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use starling_domain::Signature;
-use starling_domain::models::{CLASSES_SINCE, CONTRACTS_SINCE};
 use starling_trees::TreeError;
 
 use super::{Compilation, Engine, MappedOutputs, ModelSession};
@@ -17,8 +16,7 @@ use crate::gpu::tensorrt::EnginePlan;
 use crate::native::compiled::{self, OpenedEngine};
 use crate::native::{self, TreeSession};
 use crate::onnx::onnx_session::{OnnxSession, without_path};
-use crate::outputs::output_classes;
-use crate::outputs::output_map::{self, OUTPUT_MAP_SINCE, OutputMap};
+use crate::outputs::output_map::{self, OutputMap};
 use crate::python::PythonSession;
 use crate::remote::{DeclaredInputs, RemoteSession};
 use crate::sessions::session_options::SessionOptions;
@@ -43,23 +41,6 @@ impl ModelSession {
         options: &SessionOptions,
     ) -> Result<Self, LoadError> {
         let map = OutputMap::new(path, runtime.registered())?;
-        if map.is_some() && runtime.lowest_level < OUTPUT_MAP_SINCE {
-            return Err("some nodes run a release without the option outputs; upgrade all nodes first"
-                .to_owned()
-                .into());
-        }
-
-        let needs_upgrade = |what: &str| {
-            Err(format!("some nodes run a release without {what}; upgrade all nodes first").into())
-        };
-        if runtime.lowest_level < CLASSES_SINCE && !output_classes::declared(path)?.is_empty() {
-            return needs_upgrade("the option classes");
-        }
-        if runtime.lowest_level < CONTRACTS_SINCE
-            && map.iter().flat_map(|map| &map.0).any(|mapped| mapped.adds_axis)
-        {
-            return needs_upgrade("a shape in the option outputs");
-        }
         let is_remote = matches!(ModelKind::new(path), Ok(ModelKind::Remote));
         if !is_remote && runtime.registered().is_none() && !DeclaredInputs::new(path)?.is_empty() {
             return Err("the option inputs is only for a remote version".to_owned().into());
@@ -91,9 +72,6 @@ impl ModelSession {
         let own = if map.may_name_classes() { session.classes(path)? } else { Vec::new() };
         let map =
             map.resolve(|name| session.declared().outputs.iter().any(|spec| spec.name == name), &own)?;
-        if runtime.lowest_level < CLASSES_SINCE && map.names_classes() {
-            return needs_upgrade("outputs that are picked by their class");
-        }
 
         let (indexes, outputs) = map.specs(&session.declared().outputs)?;
         let kinds = indexes.iter().map(|index| session.output_kinds()[*index]).collect();
@@ -187,14 +165,8 @@ impl ModelSession {
             ModelKind::Onnx => {
                 let mut session = OnnxSession::open(runtime, path, options)?;
                 let is_on_cpu = options.device == Device::Cpu;
-                let trees = is_on_cpu.then(|| {
-                    native::onnx::try_native_session(
-                        &mut session,
-                        path,
-                        options.threads,
-                        runtime.has_tree_engine,
-                    )
-                });
+                let trees =
+                    is_on_cpu.then(|| native::onnx::try_native_session(&mut session, path, options.threads));
 
                 Ok(match trees.flatten().transpose() {
                     Ok(Some(trees)) => Self::from_trees(&trees),
@@ -205,10 +177,9 @@ impl ModelSession {
                     }
                 })
             }
-            ModelKind::Trees => Ok(Self::from_trees(&TreeSession::new(
-                native::open_compiled(runtime, path)?,
-                options.threads,
-            ))),
+            ModelKind::Trees => {
+                Ok(Self::from_trees(&TreeSession::new(native::open_compiled(path)?, options.threads)))
+            }
             ModelKind::Python => Self::open_python(runtime, path, options),
         }
     }
@@ -245,12 +216,9 @@ impl ModelSession {
         path: &Path,
         options: &SessionOptions,
     ) -> Result<Self, LoadError> {
-        let booster = native::open_booster(path, runtime.registered(), runtime.has_tree_engine);
+        let booster = native::open_booster(path, runtime.registered());
         let fallback_note = match booster.transpose() {
-            Ok(Some(model)) => {
-                model.check_level(runtime.lowest_level)?;
-                return Ok(Self::from_trees(&TreeSession::new(model, options.threads)));
-            }
+            Ok(Some(model)) => return Ok(Self::from_trees(&TreeSession::new(model, options.threads))),
             Err(TreeError::Invalid(reason)) => return Err(reason.into()),
             other => other.err().map(|reason| explain_fallback("Python", reason)),
         };

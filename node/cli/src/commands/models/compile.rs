@@ -87,7 +87,7 @@ pub async fn before_push(
             "--compile makes a file that runs without Python; leave out --engine python".to_owned(),
         ));
     }
-    let kind = ModelKind::running(&model.path, None, true);
+    let kind = ModelKind::running(&model.path, None);
     if !options.has_steps() && kind.is_ok_and(|kind| !kind.needs_python()) {
         return Ok((model, version.clone()));
     }

@@ -11,12 +11,7 @@ use starling_api::client::connection::{Channel, admin, new_request_id};
 use starling_api::version_settings::VersionSpec;
 use starling_connectors::sources::ModelSource;
 use starling_domain::FeatureLevel;
-use starling_domain::models::{CLASSES_SINCE, JSON_OUTPUTS_SINCE, NAMED_COLUMNS_SINCE};
-use starling_engine::json_outputs::JSON_OUTPUTS_NAME;
-use starling_engine::mlserver::{MLSERVER_SINCE, SETTINGS_OPTION_NAME};
-use starling_engine::outputs::output_map::OUTPUT_MAP_SINCE;
-use starling_engine::remote::RAW_BODIES_SINCE;
-use starling_engine::{CHAIN_NOTE, EQUALS_TRAINING, SAMPLE_PREDICTIONS_SINCE};
+use starling_engine::{CHAIN_NOTE, EQUALS_TRAINING};
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::push_version_request::{self, Part};
 use starling_proto::admin::{
@@ -382,30 +377,6 @@ pub async fn upload(
     settings: VersionSettings,
     artifact: &LocalArtifact,
 ) -> Result<PushVersionResponse, CliError> {
-    if artifact.names_columns {
-        require_level(client, NAMED_COLUMNS_SINCE, "columns (--columns)", "named columns").await?;
-    }
-    if artifact.maps_outputs {
-        require_level(client, OUTPUT_MAP_SINCE, "outputs (--map-output)", "this option").await?;
-    }
-    if artifact.has_json_outputs {
-        require_level(client, JSON_OUTPUTS_SINCE, JSON_OUTPUTS_NAME, "this option").await?;
-    }
-    if artifact.is_mlserver_class {
-        require_level(client, MLSERVER_SINCE, SETTINGS_OPTION_NAME, "this option").await?;
-    }
-    if artifact.declares_inputs {
-        require_level(client, RAW_BODIES_SINCE, "inputs", "this option").await?;
-    }
-    if artifact.names_classes {
-        require_level(client, CLASSES_SINCE, "classes (--classes)", "this option").await?;
-    }
-
-    if artifact.has_sample_predictions() {
-        let subject = "samplePredictions (--sample-predictions)";
-        require_level(client, SAMPLE_PREDICTIONS_SINCE, subject, "training predictions").await?;
-    }
-
     artifact.notes().iter().for_each(|line| output::note(line));
     let answer = send(model, label, settings, artifact, |parts| client.push_version(parts)).await?;
     if let Some(unused) = artifact.unused.filter(|unused| !answer.notice.contains(unused)) {
@@ -452,6 +423,7 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
 }
 
 /// Fails if a node runs a release that is too old for `option`.
+#[expect(dead_code, reason = "no option needs more than the minimum feature level yet")]
 pub(crate) async fn require_level(
     client: &mut AdminClient<Channel>,
     level: FeatureLevel,

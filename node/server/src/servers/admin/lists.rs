@@ -8,7 +8,6 @@ use std::time::Duration;
 use jiff::Timestamp;
 use starling_api::{route_out, version_settings};
 use starling_domain::models::TensorSpec;
-use starling_domain::routes::declared::DECLARED_ROUTES_SINCE;
 use starling_domain::{Member, Model, Ordinal, Phase, Rejection, Route, State, Version};
 use starling_engine::outputs::output_classes;
 use starling_engine::text::is_prompt_name;
@@ -108,9 +107,6 @@ pub(super) async fn models(
 
 /// The traffic split in the model's manifest, which may differ from the current one.
 fn declared_route(state: &State, model: &Model) -> Option<DeclaredRoute> {
-    if state.cluster.feature_level < DECLARED_ROUTES_SINCE {
-        return None;
-    }
     let route = state.routes.get(model.name.as_str())?;
     let weights = route.declared.iter().flat_map(|declared| &declared.weights);
     Some(DeclaredRoute {

@@ -4,7 +4,7 @@
 //! For example, if retraining reorders the classes `[ok, fraud]` to `[fraud, ok]`, a setting that names
 //! `probabilities[2]` would silently read the wrong score.
 
-use starling_domain::models::{CLASSES_SINCE, OutputClasses, TensorSpec};
+use starling_domain::models::{OutputClasses, TensorSpec};
 use starling_domain::{Command, Model, State, Version};
 use starling_engine::outputs::output_classes::{for_columns, for_output, named_matrix};
 use starling_engine::outputs::output_ref::{
@@ -59,8 +59,7 @@ pub(crate) fn check_rollout(
     let Some((model, versions)) = versions_to_check(state, command) else { return Ok(None) };
     // The first version is the one that has the traffic now.
     let findings = find(running, state, model, versions[0], &versions[1..]);
-    // Below this feature level a setting cannot select a class by name, so the errors are only warnings.
-    if !findings.errors.is_empty() && state.cluster.feature_level >= CLASSES_SINCE {
+    if !findings.errors.is_empty() {
         return Err(Status::invalid_argument(findings.errors.join("; ")));
     }
     Ok(findings.into_notice())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use starling_api::signature_diff::earlier_spelling;
 use starling_control::retention::lost_and_required_fields;
-use starling_domain::rollouts::{NEW_INPUTS_SINCE, RolloutSpec, newly_required};
+use starling_domain::rollouts::{RolloutSpec, newly_required};
 use starling_domain::{
     Command, Model, ModelCommand, RolloutCommand, RolloutName, State, Version, VersionRef,
 };
@@ -144,9 +144,6 @@ pub(crate) async fn check_rollout(
     command: &Command,
     timeout: Duration,
 ) -> Result<(), Status> {
-    if state.cluster.feature_level < NEW_INPUTS_SINCE {
-        return Ok(());
-    }
     let Some(plan) = Plan::from_command(state, command) else {
         return Ok(());
     };
@@ -274,9 +271,6 @@ pub(crate) async fn check_deletion(
 
     caller.models.check(model.as_str())?;
     let state = running.consensus.applied().state;
-    if state.cluster.feature_level < NEW_INPUTS_SINCE {
-        return Ok(());
-    }
     let model = state.models.get(model.as_str());
     let Some((model, version)) = model.and_then(|model| Some((model, model.version(version)?))) else {
         return Ok(());

@@ -8,12 +8,11 @@ use starling_api::embedding_mix;
 use starling_api::signature_diff::differences;
 use starling_api::standing;
 use starling_domain::VersionRef;
+use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::models::TrafficLoss;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::Strategy;
-use starling_domain::rollouts::{
-    NEW_CLASSES_SINCE, NEW_INPUTS_SINCE, conflict_at, first_conflict, first_difference, with_open_classes,
-};
+use starling_domain::rollouts::{conflict_at, first_conflict, first_difference, with_open_classes};
 use starling_domain::routes::shadows::{Agreement, Comparison};
 use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, State, Version};
 use starling_serving::request_schema::RequestSchema;
@@ -39,7 +38,8 @@ pub(crate) async fn check(
     let Command::Route(command) = command else { return Ok(String::new()) };
 
     let state = running.consensus.applied().state;
-    let level = state.cluster.feature_level;
+    // A cluster below the minimum refuses the change later, and gives the right reason.
+    let level = state.cluster.feature_level.max(FEATURE_LEVEL_MIN);
     match command {
         RouteCommand::Set { model, weights, .. } => {
             let Some(known) = state.models.get(model.as_str()) else { return Ok(String::new()) };
@@ -51,9 +51,7 @@ pub(crate) async fn check(
             if !force && weighted_versions.len() > 1 {
                 require_compatible(&weighted_versions, level)?;
                 // The check above compares only the inputs that the versions share. Callers must send the others too.
-                if let Some((route, live)) = route.zip(live)
-                    && state.cluster.feature_level >= NEW_INPUTS_SINCE
-                {
+                if let Some((route, live)) = route.zip(live) {
                     require_ready_callers(running, &state, known, route, live, &weighted_versions, timeout)
                         .await?;
                 }
@@ -323,19 +321,13 @@ pub(crate) fn require_successor(
 ) -> Result<(), Status> {
     let old = &stable.signature;
     let new = &candidate.signature;
-    if conflict_at(level, stable, candidate).is_none() {
+    if conflict_at(level.max(FEATURE_LEVEL_MIN), stable, candidate).is_none() {
         return Ok(());
     }
-    let advice = match conflict_at(NEW_CLASSES_SINCE, stable, candidate) {
-        Some(_) => "push a version with the same signature",
-        None => {
-            "upgrade all nodes so that versions may take different inputs and number types, or gain classes"
-        }
-    };
     let differences = differences(old, new);
     Err(Status::invalid_argument(format!(
-        "version '{}' cannot serve the requests of '{}': {differences}; {advice}, or go from step to \
-         step with `starling route set --force`{}",
+        "version '{}' cannot serve the requests of '{}': {differences}; push a version with the same \
+         signature, or go from step to step with `starling route set --force`{}",
         candidate.label,
         stable.label,
         advice_on_outputs(stable, candidate)
@@ -345,7 +337,7 @@ pub(crate) fn require_successor(
 /// Returns advice to append to a refusal. Empty unless the refusal is about the number of an output's
 /// columns, or about the signature of a service.
 pub(crate) fn advice_on_outputs(old: &Version, new: &Version) -> &'static str {
-    let conflict = conflict_at(NEW_CLASSES_SINCE, old, new);
+    let conflict = conflict_at(FEATURE_LEVEL_MIN, old, new);
     let shapes = [old, new].map(|version| {
         let output = version.signature.outputs.iter().find(|output| Some(&output.name) == conflict.as_ref());
         output.map_or(&[][..], |output| &output.shape[..])

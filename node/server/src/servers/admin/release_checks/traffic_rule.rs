@@ -299,7 +299,7 @@ async fn wait_for_attempts(
 
 fn has_failed_again(initial_view: &ReadinessView, now: &ReadinessView, node: NodeId, id: VersionId) -> bool {
     let attempt = |view: &ReadinessView| Some(view.node(node)?.failed.get(&id)?.attempt);
-    // An older node does not number its attempts.
+    // A version that fails after it was loaded has the attempt 0.
     attempt(now).is_some_and(|last| last == 0 || Some(last) != attempt(initial_view))
 }
 

@@ -17,8 +17,6 @@ use starling_api::version_settings::option_keys::OptionKey;
 use starling_api::version_settings::{LiveOptions, from_stored, picked_classes};
 use starling_connectors::sources::{Buckets, identity};
 use starling_control::automations::{Deploy, NewVersion, PushOutcome, StepError};
-use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
-use starling_domain::models::FINGERPRINTS_SINCE;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::{Model, Ordinal, Phase, Principal, RolloutName, Version};
 use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
@@ -116,21 +114,11 @@ impl Deploy for Deployer {
             let taken: Vec<(&str, bool)> =
                 versions.iter().map(|known| (known.label.as_str(), is_same(known))).collect();
             let label = version.source.label_for(&package.sha256, &taken);
-            // If the source's default label is taken, the new version gets another one. A leader on an older
-            // release would still roll out the default label, which is the wrong version.
-            let has_older_node =
-                state.members.iter().any(|member| member.max_feature_level < FINGERPRINTS_SINCE);
-            if has_older_node && label != version.source.default_label {
-                let taken = &version.source.default_label;
-                return Err(StepError::transient(format!(
-                    "another model has the label {taken}; it gets a new label once all nodes are upgraded"
-                )));
-            }
             if let Some(existing) = versions.iter().find(|known| known.label.as_str() == label) {
                 return Ok(PushOutcome { label, ordinal: Some(existing.ordinal) });
             }
             if let Some(kind) = &package.kind {
-                pushed_kind::check(kind, &settings, code, FEATURE_LEVEL_SUPPORTED).map_err(step_error)?;
+                pushed_kind::check(kind, &settings, code).map_err(step_error)?;
             }
             if version.dry_run {
                 return Ok(PushOutcome { label, ordinal: None });
@@ -319,7 +307,7 @@ fn pack(fetched: &Path, scratch: &Path, options: Option<&LiveOptions>) -> Result
     let mut kind = None;
     let mut contents = None;
     if !is_tar {
-        kind = Some(ModelKind::running(&path, None, true).map_err(StepError::permanent)?);
+        kind = Some(ModelKind::running(&path, None).map_err(StepError::permanent)?);
         contents = Some(Contents::new(&path, &[]).map_err(StepError::permanent)?);
     }
 

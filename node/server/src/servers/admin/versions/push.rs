@@ -10,14 +10,10 @@ use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
 use starling_api::version_settings;
-use starling_domain::models::{
-    CLASSES_SINCE, FINGERPRINTS_SINCE, NAMED_COLUMNS_SINCE, Origin, OutputClasses, PACKAGES_SINCE,
-    TENSORS_MAX, VersionSettings, WIDE_MODELS_SINCE,
-};
-use starling_domain::placement::MEMORY_RANKS_SINCE;
+use starling_domain::models::{Origin, OutputClasses, VersionSettings};
 use starling_domain::{
-    ArtifactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, Rejection, RequestId,
-    Signature, State, VersionLabel, VersionRef,
+    ArtifactDigest, Command, ModelCommand, ModelName, Ordinal, Phase, RequestId, Signature, State,
+    VersionLabel, VersionRef,
 };
 use starling_engine::bundle::{self, ModelKind};
 use starling_engine::outputs::output_classes;
@@ -95,13 +91,7 @@ pub(crate) async fn push(
     } = inspect(&node, &caller, announced.model.as_str(), file, settings, |_| Ok(())).await?;
 
     let state = running.consensus.applied().state;
-
-    // Below this feature level, output classes are not stored, so the ranking check must not rely on them.
-    let classes = if state.cluster.feature_level >= CLASSES_SINCE {
-        output_classes::entries_to_store(&classes)
-    } else {
-        Vec::new()
-    };
+    let classes = output_classes::entries_to_store(&classes);
     let ranking = Ranking::from_model(&state, announced.model.as_str());
     let ranking_notice = ranking
         .map_or(Ok(None), |ranking| ranking.check_version(&signature, &classes))
@@ -153,10 +143,6 @@ async fn store_origin(
     origin: Origin,
 ) -> Option<String> {
     let model = pushed.model.parse().ok()?;
-    let state = running.consensus.applied().state;
-    let has_older_node = state.members.iter().any(|member| member.max_feature_level < FINGERPRINTS_SINCE);
-    // Older nodes do not know an origin's fingerprint, so it is left empty.
-    let origin = if has_older_node { Origin::new(origin.address(), origin.run.clone(), "") } else { origin };
     let command = ModelCommand::SetOrigin { model, ordinal: Ordinal::new(pushed.ordinal), origin };
     let principal = &caller.principal;
     let request_id = RequestId::new(Uuid::now_v7());
@@ -201,9 +187,7 @@ async fn store_size(
     let ordinal = Ordinal::new(pushed.ordinal);
     // Unlike `SetSize`, `SetMemory` lets nodes refuse to load a version that is too large. It is used only for a new
     // version, so that a repeated push cannot stop an existing one from loading.
-    let enforces_memory =
-        pushed.changed && running.consensus.applied().state.cluster.feature_level >= MEMORY_RANKS_SINCE;
-    let command = Command::Model(if enforces_memory {
+    let command = Command::Model(if pushed.changed {
         let process_bytes = process_bytes.unwrap_or(0);
         let shared_bytes = native_bytes.unwrap_or(0);
         ModelCommand::SetMemory { model, ordinal, process_bytes, shared_bytes }
@@ -211,11 +195,9 @@ async fn store_size(
         ModelCommand::SetSize { model, ordinal, process_bytes: process_bytes? }
     });
     let request_id = RequestId::new(Uuid::now_v7());
-    match running.consensus.propose(&caller.principal, request_id, command, caller.timeout).await.err()? {
-        // Older members do not place by size.
-        ProposeError::Rejected(Rejection::FeatureNotEnabled { .. }) => None,
-        refused => Some(format!("its size is not recorded, so placement counts only its files: {refused}")),
-    }
+    let refused =
+        running.consensus.propose(&caller.principal, request_id, command, caller.timeout).await.err()?;
+    Some(format!("its size is not recorded, so placement counts only its files: {refused}"))
 }
 
 /// Describes the first of these versions for which no node has enough memory.
@@ -339,46 +321,18 @@ pub(super) async fn inspect(
         .with_env(declared::env(&state, model));
 
     let code = caller.code;
-    let check = move |kind: &ModelKind| pushed_kind::check(kind, &settings, code, supported_level);
+    let check = move |kind: &ModelKind| pushed_kind::check(kind, &settings, code);
     let inspected = tokio::task::spawn_blocking(move || {
         inspect_unpacked(&onnx, &artifacts, &file, &settings, check, prepare)
     })
     .await;
     match inspected {
-        Ok(Ok(inspection)) => restrict_to_level(supported_level, inspection),
-        Ok(Err(refused)) => Err(refused),
+        Ok(inspection) => inspection,
         Err(failed) => {
             tracing::error!(%failed, "reading a model file has panicked");
             Err(Status::internal("the model file could not be read; see the log of this node"))
         }
     }
-}
-
-/// Removes what the cluster cannot store at the `current` feature level: the list of packages, and the column names
-/// from the model's file. Fails if the level is too low for `--columns` or for the number of inputs.
-fn restrict_to_level(current: FeatureLevel, mut inspection: Inspection) -> Result<Inspection, Status> {
-    if current < PACKAGES_SINCE {
-        inspection.packages = None;
-    }
-    let is_wide = inspection.signature.by_column().inputs.len() > TENSORS_MAX;
-    let needed = if is_wide { WIDE_MODELS_SINCE } else { NAMED_COLUMNS_SINCE };
-    if current >= needed {
-        return Ok(inspection);
-    }
-    // The column names of a matrix input cannot be stored. That is an error if the user set them (`is_renamed`).
-    let removed_matrix = inspection.signature.matrix.take();
-    if removed_matrix.is_some_and(|matrix| matrix.is_renamed) {
-        let refusal = propose_status(&Rejection::FeatureNotEnabled { needed, current }.into());
-        return Err(Status::new(refusal.code(), format!("columns (--columns): {}", refusal.message())));
-    }
-    if inspection.signature.inputs.len() > TENSORS_MAX {
-        let refusal = propose_status(&Rejection::FeatureNotEnabled { needed, current }.into());
-        return Err(Status::new(
-            refusal.code(),
-            format!("the model has more than {TENSORS_MAX} inputs: {}", refusal.message()),
-        ));
-    }
-    Ok(inspection)
 }
 
 fn inspect_unpacked(

@@ -1,24 +1,19 @@
 //! Checks an uploaded (*pushed*) model by its kind, such as ONNX or Python, before any of its code runs. Does no I/O.
 
-use starling_domain::models::{DeviceKind, InstanceMode, OTHER_ENGINES_SINCE, VersionSettings};
-use starling_domain::{FeatureLevel, Rejection};
+use starling_domain::models::{DeviceKind, InstanceMode, VersionSettings};
 use starling_engine::bundle::ModelKind;
 use tonic::Status;
 
 use crate::servers::admin::invalid;
 use crate::servers::auth::code_permission::CodePermission;
-use crate::servers::errors::propose_status;
 
-/// Refuses the model if the caller may not push its kind, if some node is too old for it, or if a setting does not
-/// apply to it.
+/// Refuses the model if the caller may not push its kind, or if a setting does not apply to it.
 ///
-/// `code_permission` is an error with the reason if the caller may not push code. `supported_level` is the highest
-/// *feature level* (version of the cluster's protocol) that every node supports.
+/// `code_permission` is an error with the reason if the caller may not push code.
 pub(super) fn check(
     kind: &ModelKind,
     settings: &VersionSettings,
     code_permission: CodePermission,
-    supported_level: FeatureLevel,
 ) -> Result<(), Status> {
     let runs_python = kind.needs_python();
     if runs_python {
@@ -29,13 +24,6 @@ pub(super) fn check(
         })?;
     }
 
-    // Below this level, nodes run only ONNX models.
-    let needed = OTHER_ENGINES_SINCE;
-    if !matches!(kind, ModelKind::Onnx) && supported_level < needed {
-        return Err(propose_status(
-            &Rejection::FeatureNotEnabled { needed, current: supported_level }.into(),
-        ));
-    }
     let accepts_memory_limit = runs_python || *kind == ModelKind::Trees;
     if !accepts_memory_limit && settings.max_memory_bytes.is_some() {
         return Err(invalid(
@@ -74,41 +62,36 @@ mod tests {
     use crate::servers::auth::code_permission::CodeForbidden;
 
     #[test]
-    fn python_takes_the_right_to_push_code_and_nodes_that_know_it() {
-        let old = FeatureLevel::new(9);
-        let new = FeatureLevel::new(10);
+    fn python_takes_the_right_to_push_code() {
         let plain = VersionSettings::default();
         let limited = VersionSettings { max_memory_bytes: Some(1 << 30), ..plain };
         let nobody = Err(CodeForbidden::NoToken);
-        for (kind, settings, code, readable, expected) in [
-            (ModelKind::Onnx, plain, nobody, old, None),
-            (ModelKind::Onnx, limited, Ok(()), new, Some((Code::InvalidArgument, "is for Python models"))),
-            (ModelKind::Chain { needs_python: false }, plain, nobody, new, None),
+        for (kind, settings, code, expected) in [
+            (ModelKind::Onnx, plain, nobody, None),
+            (ModelKind::Onnx, limited, Ok(()), Some((Code::InvalidArgument, "is for Python models"))),
+            (ModelKind::Chain { needs_python: false }, plain, nobody, None),
             (
                 ModelKind::Chain { needs_python: true },
                 plain,
                 nobody,
-                new,
                 Some((Code::PermissionDenied, "the node's own user")),
             ),
-            (ModelKind::Python, limited, Ok(()), new, None),
+            (ModelKind::Python, limited, Ok(()), None),
             (
                 ModelKind::Remote,
                 VersionSettings { instances: 2, ..plain },
                 nobody,
-                new,
                 Some((Code::InvalidArgument, "`concurrency`")),
             ),
-            (ModelKind::Python, plain, Ok(()), old, Some((Code::FailedPrecondition, "feature level 10"))),
-            (ModelKind::Python, plain, nobody, new, Some((Code::PermissionDenied, "the node's own user"))),
+            (ModelKind::Python, plain, nobody, Some((Code::PermissionDenied, "the node's own user"))),
         ] {
-            let refused = check(&kind, &settings, code, readable).err();
+            let refused = check(&kind, &settings, code).err();
             let found = refused.as_ref().map(|status| (status.code(), status.message()));
             let is_expected = match (found, expected) {
                 (Some((code, message)), Some((wanted, words))) => code == wanted && message.contains(words),
                 (found, expected) => found.is_none() && expected.is_none(),
             };
-            assert!(is_expected, "{settings:?} at {readable:?}: {found:?}");
+            assert!(is_expected, "{settings:?}: {found:?}");
         }
     }
 }
