@@ -24,7 +24,7 @@ use crate::health::clock::ClockReading;
 use crate::health::links::Links;
 use crate::peers::dial::dial;
 use crate::peers::tls::PeerTls;
-use starling_domain::{ClusterId, FeatureLevel, NodeId, WallTime};
+use starling_domain::{ClusterId, NodeId, WallTime};
 
 /// Metadata key for the cluster of the caller.
 pub const CLUSTER_ID_KEY: &str = "x-starling-cluster-id";
@@ -35,8 +35,6 @@ pub const TO_KEY: &str = "x-starling-to";
 
 /// Largest message between peers, needed for an append of many entries.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// Nodes below this level fail the TLS handshake of a direct connection for forwarded requests.
-const DIRECT_TLS_SINCE: FeatureLevel = FeatureLevel::new(19);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerIdentity {
@@ -143,19 +141,6 @@ impl Peers {
 
     pub fn tls(&self) -> &PeerTls {
         &self.inner.tls
-    }
-
-    /// Whether a node takes direct connections for forwarded requests from this one.
-    pub fn accepts_direct(&self, node_id: NodeId) -> bool {
-        self.inner.tls.is_off()
-            || self
-                .inner
-                .applied
-                .borrow()
-                .state
-                .members
-                .get(node_id)
-                .is_some_and(|member| member.max_feature_level >= DIRECT_TLS_SINCE)
     }
 
     /// Returns a channel to a node. It connects in the background, and again when the address changes.

@@ -10,8 +10,8 @@ use futures::future::BoxFuture;
 use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::models::{InstanceMode, VersionSettings};
 use starling_domain::{
-    Addresses, Command, FeatureLevel, MemberCommand, ModelCommand, NodeId, Ordinal, PartsPerMillion,
-    Principal, RequestId, RouteCommand,
+    Addresses, Command, MemberCommand, ModelCommand, NodeId, Ordinal, PartsPerMillion, Principal, RequestId,
+    RouteCommand,
 };
 use starling_engine::InferError;
 use starling_proto::inference::infer_parameter::ParameterChoice;
@@ -97,15 +97,10 @@ impl Node {
 
     /// Starts a node with this number of data-plane cores, 0 or 1.
     fn start_with(join: &[&str], data_plane_cores: usize) -> Self {
-        Self::start_as(join, data_plane_cores, with_secret(true), FEATURE_LEVEL_SUPPORTED)
+        Self::start_as(join, data_plane_cores, with_secret(true))
     }
 
-    fn start_as(
-        join: &[&str],
-        data_plane_cores: usize,
-        tls: PeerTls,
-        max_feature_level: FeatureLevel,
-    ) -> Self {
+    fn start_as(join: &[&str], data_plane_cores: usize, tls: PeerTls) -> Self {
         let (acceptor, connections) = mpsc::channel(4);
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -121,7 +116,7 @@ impl Node {
             join: join.iter().map(|address| (*address).to_owned()).collect(),
             bootstrap_expect: None,
             labels: BTreeMap::new(),
-            max_feature_level,
+            max_feature_level: FEATURE_LEVEL_SUPPORTED,
             starling_version: "test".to_owned(),
             durability: Durability::ProcessCrash,
             heartbeat_interval: Duration::from_millis(150),
@@ -523,10 +518,10 @@ fn answers_of_those_who_wait_while_it_is_given_up(
 }
 
 /// Returns a node that lacks the model, and two that hold it.
-fn forwarding_cluster([first, second, third]: [PeerTls; 3], level: FeatureLevel) -> (Node, Vec<Node>) {
-    let first = Node::start_as(&[], 1, first, level);
-    let second = Node::start_as(&[&first.peer_address], 1, second, level);
-    let third = Node::start_as(&[&first.peer_address], 1, third, level);
+fn forwarding_cluster([first, second, third]: [PeerTls; 3]) -> (Node, Vec<Node>) {
+    let first = Node::start_as(&[], 1, first);
+    let second = Node::start_as(&[&first.peer_address], 1, second);
+    let third = Node::start_as(&[&first.peer_address], 1, third);
     let mut nodes = vec![first, second, third];
     let local = VersionSettings { mode: InstanceMode::Local, ..VersionSettings::default() };
     nodes[0].push_with("digits", "matmul", local);
@@ -540,15 +535,6 @@ fn forwarding_cluster([first, second, third]: [PeerTls; 3], level: FeatureLevel)
     let held_by = nodes[0].inference.loaded_on("digits", 1);
     let entry_node = nodes.iter().position(|node| !held_by.contains(&node.id())).unwrap();
     (nodes.remove(entry_node), nodes)
-}
-
-#[test]
-fn older_peers_with_a_secret_get_forwarded_requests_by_grpc() {
-    let (entry_node, _holders) = forwarding_cluster([true; 3].map(with_secret), FeatureLevel::new(18));
-    for _ in 0..50 {
-        assert_right(&entry_node.infer_on_core(request("digits")).unwrap());
-    }
-    assert_eq!((entry_node.forwarded_by("short"), entry_node.forwarded_by("ordinary")), (0, 50));
 }
 
 #[test]
@@ -568,7 +554,7 @@ fn requests_are_forwarded_directly_while_only_some_nodes_have_the_secret() {
 
 /// Requests go from core to core, and none fails when a peer dies.
 fn assert_forwards_directly(tls: [PeerTls; 3]) {
-    let (entry_node, mut nodes) = forwarding_cluster(tls, FEATURE_LEVEL_SUPPORTED);
+    let (entry_node, mut nodes) = forwarding_cluster(tls);
     let answer = entry_node.infer_on_core(request("digits")).unwrap();
     assert_right(&answer);
     assert_eq!(

@@ -210,7 +210,7 @@ impl NodeReports {
         if let Some(scale) = answer.scale {
             self.scale.set(scale);
         }
-        self.traffic.want_windows(answer.windows_ms.iter().copied().map(Duration::from_millis));
+        self.traffic.want_windows([]);
         if !answer.accepts_changes {
             return Err(format!("node {leader} has not confirmed the counts"));
         }

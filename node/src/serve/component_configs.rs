@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::members::LABELS_MAX;
-use starling_domain::placement::{CAPACITIES_SINCE, GPUS_LABEL, MEMORY_LABEL};
+use starling_domain::placement::{GPUS_LABEL, MEMORY_LABEL};
 use starling_domain::{Addresses, FeatureLevel};
 use starling_jobs::JobsConfig;
 use starling_monitoring::feedback::FeedbackConfig;
@@ -52,7 +52,7 @@ pub(super) fn cluster_node_config(
     let capacities = [(GPUS_LABEL, gpus as u64), (MEMORY_LABEL, model_memory(settings).bytes())];
     for (label, value) in capacities.into_iter().filter(|(_, value)| *value > 0) {
         // A node whose own labels fill the limit must still be able to join.
-        if labels.len() < LABELS_MAX && feature_level(settings) >= CAPACITIES_SINCE {
+        if labels.len() < LABELS_MAX {
             labels.insert(label.to_owned(), value.to_string());
         }
     }

@@ -1,45 +1,12 @@
-//! The membership of a non-voting node: it refuses a cluster that is too old, leaves when it stops, and joins
-//! again if it was removed while it was away.
+//! The membership of a non-voting node: it leaves when it stops, and joins again if it was removed while it was away.
 
 use std::time::Duration;
 
-use starling_domain::members::NON_VOTING_SINCE;
-use starling_domain::{NodeId, State};
 use starling_raft::cluster_node::{Fatal, FatalKind};
 use starling_server::servers::Node;
 use starling_server::servers::handover::{self, Departure};
 
 use super::non_voting_dir;
-
-/// Resolves with a message if this node is non-voting and a member is too old to know what that means. As
-/// the leader, that member would give this node a vote.
-pub(super) async fn unsupported(node: &Node) -> String {
-    if let Some(running) = node.running().ok()
-        && node.settings.non_voting
-    {
-        let mut applied = running.consensus.watch_applied();
-        loop {
-            let found = too_old(&applied.borrow_and_update().state, running.consensus.node_id());
-            if let Some(refusal) = found {
-                return refusal;
-            }
-            if applied.changed().await.is_err() {
-                break;
-            }
-        }
-    }
-    std::future::pending().await
-}
-
-fn too_old(state: &State, own: NodeId) -> Option<String> {
-    // A state from before this node joined has members that may be gone or upgraded by now.
-    state.members.get(own)?;
-    let old = state.members.iter().find(|member| member.max_feature_level < NON_VOTING_SINCE)?;
-    Some(format!(
-        "key 'non_voting' requires feature level {NON_VOTING_SINCE} on all members, and node {} supports only {}; upgrade or remove that node first",
-        old.node_id, old.max_feature_level
-    ))
-}
 
 /// Whether the node should start again as a new member after this error. That is the case if it is non-voting
 /// and was removed while it was down or partitioned. After `starling node remove`, a connected node just

@@ -140,7 +140,6 @@ pub(super) async fn run(
             telemetry::write_stderr(&format!("starling: {loss}; start the node again"));
             Ok(ExitAction::Exit(exit::FAILED))
         }
-        StopReason::Unsupported(refusal) => Err(StartupError::Permanent(refusal)),
         StopReason::Removed | StopReason::NotRemoved => Ok(ExitAction::Rejoin),
     }
 }
@@ -185,7 +184,6 @@ async fn wait_for_stop(
             tracing::warn!("the removal of this node has not happened; it restarts");
             StopReason::NotRemoved
         }
-        refusal = non_voting::unsupported(node) => StopReason::Unsupported(refusal),
         fatal = failure(node, plane, background_tasks) => if non_voting::rejoins_after(node, &fatal) {
             StopReason::Removed
         } else {
@@ -209,7 +207,7 @@ async fn prepare_stop(
     let signal = match reason {
         StopReason::Signalled(signal) => Some(*signal),
         StopReason::GpuLost(_) => Some(StopSignal::Terminate),
-        StopReason::Unsupported(_) | StopReason::Removed | StopReason::NotRemoved => None,
+        StopReason::Removed | StopReason::NotRemoved => None,
     };
     if let Some(signal) = signal {
         let delay = signal.delay(node.settings.shutdown_delay);
@@ -235,8 +233,6 @@ enum StopReason {
     Signalled(StopSignal),
     /// Only a new process can use the GPU again.
     GpuLost(&'static str),
-    /// The node is non-voting, and a member runs a release that does not support non-voting nodes.
-    Unsupported(String),
     /// The node is non-voting, and was removed while it was down or partitioned.
     Removed,
     /// The node stopped serving in order to be removed from the cluster, but the removal failed.

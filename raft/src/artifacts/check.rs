@@ -8,7 +8,6 @@ use starling_proto::peer::artefacts_client::ArtefactsClient;
 use starling_proto::peer::check_request::File;
 use starling_proto::peer::{CheckRequest, CheckResponse};
 use tokio::time::{Instant, timeout_at};
-use tonic::Code;
 
 use super::local_store::ReadSpeed;
 use super::transfer::FetchTarget;
@@ -54,10 +53,7 @@ impl ArtifactStore {
 
             let channel = artifact_peers.channel(node).map_err(|unavailable| unavailable.reason)?;
             let request = request(files);
-            let describe = |status: tonic::Status| match status.code() {
-                Code::Unimplemented => "it runs an older starling, which cannot check files".to_owned(),
-                _ => status.message().to_owned(),
-            };
+            let describe = |status: tonic::Status| status.message().to_owned();
             let mut results =
                 ArtefactsClient::new(channel).check(request).await.map_err(describe)?.into_inner();
             while let Some(CheckResponse { sha256, fault }) = results.message().await.map_err(describe)? {

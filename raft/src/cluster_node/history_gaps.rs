@@ -12,10 +12,8 @@ use crate::consensus::Consensus;
 use crate::consensus::state_machine::SharedHistory;
 use crate::log::history::{Gaps, History, HistoryGap, Listing};
 use crate::log::history_transfer::{self, FetchError, blocking};
-use crate::log::received_list;
-use crate::log::snapshots::SnapshotDir;
 use crate::test_speedup::shortened;
-use starling_domain::{EventClass, NodeId};
+use starling_domain::NodeId;
 
 /// Longest time for which fetching waits until the node is ready, so that it does not slow down the loading of models.
 const HEAD_START: Duration = Duration::from_secs(3);
@@ -30,7 +28,6 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct GapFiller {
     pub(super) consensus: Consensus,
     pub(super) history: SharedHistory,
-    pub(super) snapshots: SnapshotDir,
 }
 
 enum FillOutcome {
@@ -126,19 +123,8 @@ impl GapFiller {
     /// first. The gap shrinks from its end after each segment, so an interruption loses no progress.
     async fn fill_from(&self, peer: NodeId, gap: &HistoryGap) -> Result<FillOutcome, FetchError> {
         let peers = &self.consensus.core().peers;
-        // A peer of an older release cannot list its segments, so the list from its last snapshot is used.
-        let (listing, is_fresh_listing) = match history_transfer::list(peers, peer, Some(gap)).await {
-            Err(FetchError::OlderRelease) => {
-                let snapshots = self.snapshots.clone();
-                let gap = gap.clone();
-                let from_snapshot =
-                    blocking(move || Ok(received_list::listing(&snapshots, peer, &gap))).await?;
-                (from_snapshot.ok_or(FetchError::OlderRelease)?, false)
-            }
-            listed => (listed?, true),
-        };
-
-        let Listing { indexes, segments, gaps: mut peer_gaps } = listing;
+        let Listing { indexes, segments, gaps: mut peer_gaps } =
+            history_transfer::list(peers, peer, Some(gap)).await?;
 
         // A listing has a limited length, so it may cover only part of the gap.
         let listed = Gaps::from_iter([gap.clone()]).within(&indexes);
@@ -148,8 +134,6 @@ impl GapFiller {
             let last = segment.last_index.get();
             match history_transfer::fetch(peers, peer, &self.history, segment).await {
                 Ok(()) => tracing::debug!(%peer, segment = segment.name, "fetched a history segment"),
-                // Older releases never merge segments, so this one must have expired after the snapshot listed it.
-                Err(FetchError::Gone(_)) if !is_fresh_listing && gap.class == EventClass::Telemetry => {}
                 Err(error @ FetchError::Damaged(_)) => {
                     tracing::error!(%peer, %error, "a history segment cannot be fetched from this node");
                     peer_gaps.insert(HistoryGap::open(gap.class, first..last + 1));

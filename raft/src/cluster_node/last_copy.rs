@@ -111,10 +111,6 @@ impl LastCopies {
             return Some(self.history.lock().gaps());
         }
         let listed = history_transfer::list(&self.consensus.core().peers, node, None);
-        match tokio::time::timeout(RESPONSE_TIMEOUT, listed).await.ok()? {
-            Ok(listing) => Some(listing.gaps),
-            Err(history_transfer::FetchError::OlderRelease) => Some(Gaps::default()),
-            Err(_) => None,
-        }
+        Some(tokio::time::timeout(RESPONSE_TIMEOUT, listed).await.ok()?.ok()?.gaps)
     }
 }

@@ -224,8 +224,7 @@ fn found_new_cluster(
         Membership::new(vec![nodes.keys().copied().collect()], nodes).map_err(io::Error::other)?;
     let last_membership = StoredMembership::new(Some(log_id), membership);
     let meta = SnapshotMeta { last_log_id: Some(log_id), last_membership };
-    let segments = history.segments_for_snapshot(founded.state.cluster.feature_level);
-    let file = snapshots.write(&Snapshot { meta, state: founded.state.clone(), segments })?;
+    let file = snapshots.write(&Snapshot { meta, state: founded.state.clone(), segments: Vec::new() })?;
     snapshots.checkpoints.keep(founded.log_index, &file.path);
     Ok(founded)
 }

@@ -32,10 +32,9 @@ use crate::consensus::raft_types::TypeConfig;
 use crate::consensus::stale_disk::{Acknowledgements, StaleDiskState};
 use crate::consensus::state_machine::{Applied, StateMachine};
 use crate::consensus::{Consensus, Core};
-use crate::gossip::{COMPRESSED_SINCE, Gossip, GossipConfig, GossipEnd, LivePeers};
+use crate::gossip::{Gossip, GossipConfig, GossipEnd, LivePeers};
 use crate::health::monitor::HealthMonitor;
 use crate::log::log_store::{LogStore, LogStoreOptions};
-use crate::log::snapshots::SnapshotDir;
 use crate::membership::admission::LogAdmission;
 use crate::membership::bootstrap::decision::BootstrapConfig;
 use crate::membership::bootstrap::{self, BootstrapOutcome};
@@ -158,7 +157,7 @@ pub(super) async fn start(
         data_dir,
     };
     node.watch_for_failures(log.fatal);
-    node.start_tasks(&config, &identity_store, membership.entry, stale_disk, snapshots, own_log_end);
+    node.start_tasks(&config, &identity_store, membership.entry, stale_disk, own_log_end);
     wait_for_own_feature_level(&node.consensus, config.max_feature_level).await;
     Ok(node)
 }
@@ -255,12 +254,11 @@ impl ClusterNode {
         identity: &IdentityStore,
         entry: JoinKind,
         stale_disk: StaleDiskState,
-        snapshots: SnapshotDir,
         own_log_end: LogIndex,
     ) {
         let Self { consensus, artifacts, peers, history, checkpoints, condition, watchdog, .. } = &*self;
         let applied = &consensus.core().applied;
-        let filler = GapFiller { consensus: consensus.clone(), history: history.clone(), snapshots };
+        let filler = GapFiller { consensus: consensus.clone(), history: history.clone() };
         self.tasks.extend([
             tokio::spawn(model_files::fetch_while_voting(consensus.clone(), artifacts.clone())),
             watchdog.spawn("the health checks", self.health.clone().run()),
@@ -385,7 +383,6 @@ fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, membership: &Memb
         let members = members.state.members.iter().map(|member| member.addresses.peer.clone());
         members.filter(|address| *address != own_address).collect()
     };
-    let applied = storage.applied.clone();
     let gossip = GossipConfig {
         cluster_id: membership.cluster_id,
         node_id: membership.node_id,
@@ -394,7 +391,6 @@ fn start_gossip(config: &ClusterNodeConfig, storage: &Storage, membership: &Memb
         addresses: config.addresses.clone(),
         seeds: known.into_iter().filter(|address| *address != config.addresses.peer).collect(),
         members: Arc::new(member_addresses),
-        may_compress: Arc::new(move || applied.state().state.cluster.feature_level >= COMPRESSED_SINCE),
         interval: config.gossip_interval,
         tls: config.tls.clone(),
     };

@@ -24,8 +24,8 @@ use super::{proposals, wire};
 use crate::consensus::Consensus;
 use crate::health::monitor::HealthMonitor;
 use crate::log::snapshot_stream::ReceiveError;
-use crate::log::snapshots::SnapshotDir;
-use crate::log::{history_transfer, received_list, snapshot_stream};
+use crate::log::snapshots::{Snapshot, SnapshotDir};
+use crate::log::{history_transfer, snapshot_stream};
 use crate::peers::PEER_MESSAGE_BYTES_MAX;
 use starling_domain::{LogIndex, NodeId, Principal, RequestId, codec};
 
@@ -251,11 +251,10 @@ async fn install(
 ) -> Result<wire::Vote, Status> {
     let core = deps.consensus.core();
     let sender = NodeId::new(vote.leader_id.node_id);
-    let snapshots = deps.snapshots.clone();
     let path = snapshot.path.clone();
-    // Save the snapshot's list of history segments, since a sender of an older release cannot be asked for it later.
-    let kept = history_transfer::blocking(move || received_list::keep(&snapshots, sender, &path)).await;
-    kept.map_err(|error| {
+    // Raft would stop at a snapshot that it cannot decode.
+    let decoded = history_transfer::blocking(move || Snapshot::read(&path).map(drop)).await;
+    decoded.map_err(|error| {
         tracing::warn!(%sender, %error, "a received snapshot cannot be used");
         Status::unavailable(error.to_string())
     })?;

@@ -265,12 +265,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let state = self.state.clone();
         let write = move || -> io::Result<(SnapshotMeta, SnapshotFile)> {
             // Raft purges the entries once the snapshot is reported, so their events must be durable by then.
-            let segments = {
-                let mut history = history.lock();
-                history.seal()?;
-                history.segments_for_snapshot(state.cluster.feature_level)
-            };
-            let snapshot = Snapshot { meta, state, segments };
+            history.lock().seal()?;
+            let snapshot = Snapshot { meta, state, segments: Vec::new() };
             let file = snapshots.write(&snapshot)?;
             Ok((snapshot.meta, file))
         };

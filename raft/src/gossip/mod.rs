@@ -22,12 +22,10 @@ use self::session::{GossipSession, SessionIdentity};
 pub use self::transport::GossipInlet;
 use self::transport::PeerTransport;
 use crate::peers::tls::PeerTls;
-use starling_domain::{Addresses, ClusterId, FeatureLevel, NodeId, NodeUuid};
+use starling_domain::{Addresses, ClusterId, NodeId, NodeUuid};
 
 /// Supported cluster size. A gossip packet can list each of this many nodes three times (a restart adds an entry).
 pub const RUNNING_NODES_DESIGNED_FOR: usize = 256;
-/// From this level on, all nodes accept compressed packets.
-pub(crate) const COMPRESSED_SINCE: FeatureLevel = FeatureLevel::new(18);
 
 /// The gossip about one live member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -48,9 +46,6 @@ pub type LivePeers = BTreeMap<NodeId, LivePeer>;
 /// Returns the peer addresses of all other members, as `host:port`.
 pub type MemberAddresses = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
 
-/// Returns whether the cluster has reached the feature level at which packets are compressed.
-pub type MayCompress = Arc<dyn Fn() -> bool + Send + Sync>;
-
 #[derive(Clone)]
 pub struct GossipConfig {
     /// Packets of other clusters are refused.
@@ -66,7 +61,6 @@ pub struct GossipConfig {
     pub seeds: Vec<String>,
     /// Current addresses of the other members, according to the log.
     pub members: MemberAddresses,
-    pub may_compress: MayCompress,
     /// Time between two rounds of gossip.
     pub interval: Duration,
     /// Keys for the connections to peers.
@@ -105,8 +99,7 @@ impl Gossip {
     }
 
     fn start_among(network: Arc<dyn HostNetwork>, config: GossipConfig) -> Self {
-        let (transport, inlet) =
-            PeerTransport::new(config.cluster_id, config.tls.clone(), Arc::clone(&config.may_compress));
+        let (transport, inlet) = PeerTransport::new(config.cluster_id, config.tls.clone());
         let left_out = Arc::clone(&transport.left_out);
         let (vitals, vitals_seen) = watch::channel(Vitals::default());
         let own = LivePeer { addresses: config.addresses.clone(), ..LivePeer::default() };

@@ -71,7 +71,6 @@ fn config(node_id: u64, generation: u64, address: String, seeds: &[&str]) -> Gos
         addresses: Addresses { peer: address, grpc: format!("g{node_id}"), ..Addresses::default() },
         seeds: seeds.iter().map(|seed| (*seed).to_owned()).collect(),
         members: Arc::new(Vec::new),
-        may_compress: Arc::new(|| true),
         interval: INTERVAL,
         tls: PeerTls::default(),
     }

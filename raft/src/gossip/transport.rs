@@ -23,7 +23,6 @@ use tonic::Status;
 use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
 
-use super::MayCompress;
 use super::admission::Admission;
 use crate::peers::dial::dial;
 use crate::peers::tls::PeerTls;
@@ -73,17 +72,16 @@ type Inbox = mpsc::Receiver<(SocketAddr, Bytes)>;
 pub(super) struct PeerTransport {
     cluster_id: ClusterId,
     tls: PeerTls,
-    may_compress: MayCompress,
     inbox: Arc<tokio::sync::Mutex<Inbox>>,
     /// See [`Admission::left_out`].
     pub(super) left_out: Arc<AtomicUsize>,
 }
 
 impl PeerTransport {
-    pub(super) fn new(cluster_id: ClusterId, tls: PeerTls, may_compress: MayCompress) -> (Self, GossipInlet) {
+    pub(super) fn new(cluster_id: ClusterId, tls: PeerTls) -> (Self, GossipInlet) {
         let (sender, receiver) = mpsc::channel(INBOX_PACKETS);
         let inbox = Arc::new(tokio::sync::Mutex::new(receiver));
-        let transport = Self { cluster_id, tls, may_compress, inbox, left_out: Arc::default() };
+        let transport = Self { cluster_id, tls, inbox, left_out: Arc::default() };
         (transport, GossipInlet { inbox: sender })
     }
 }
@@ -96,7 +94,6 @@ impl Transport for PeerTransport {
             cluster_id: self.cluster_id.to_string(),
             own_address: own_address.to_string(),
             tls: self.tls.clone(),
-            may_compress: Arc::clone(&self.may_compress),
             inbox,
             admission: Admission::default(),
             left_out: Arc::clone(&self.left_out),
@@ -111,7 +108,6 @@ struct PeerSocket {
     cluster_id: String,
     own_address: String,
     tls: PeerTls,
-    may_compress: MayCompress,
     inbox: OwnedMutexGuard<Inbox>,
     admission: Admission,
     left_out: Arc<AtomicUsize>,
@@ -156,7 +152,7 @@ impl Socket for PeerSocket {
         };
         self.admission.sent(&packet.payload, Instant::now());
         self.left_out.store(self.admission.left_out(), Ordering::Relaxed);
-        let is_compressed = packet.payload.len() >= COMPRESSED_FROM_BYTES && (self.may_compress)();
+        let is_compressed = packet.payload.len() >= COMPRESSED_FROM_BYTES;
         let all = self.in_flight.clone();
         let peer = self.peer(to)?;
         peer.last_used = Instant::now();
@@ -230,8 +226,7 @@ mod tests {
 
     #[tokio::test]
     async fn packets_that_are_too_long_too_many_or_from_nowhere_are_refused() {
-        let (_transport, inlet) =
-            PeerTransport::new(ClusterId::new(Uuid::from_u128(1)), PeerTls::default(), Arc::new(|| true));
+        let (_transport, inlet) = PeerTransport::new(ClusterId::new(Uuid::from_u128(1)), PeerTls::default());
         let packet = |from: &str, bytes: usize| GossipPacket {
             from: from.to_owned(),
             payload: vec![0; bytes].into(),

@@ -39,13 +39,8 @@ pub(crate) use self::view::with_new_views;
 pub use self::view::{ClassView, HistoryError, HistoryPage, HistoryView, OlderEvents};
 use crate::atomic_file;
 use starling_domain::codec::envelope::EventEnvelope;
-use starling_domain::{
-    EntryContext, Event, EventClass, FeatureLevel, LogIndex, LogTime, Principal, RequestId, WallTime,
-};
+use starling_domain::{EntryContext, Event, EventClass, LogIndex, LogTime, Principal, RequestId, WallTime};
 
-/// From this level on, all nodes fetch history by ranges of indexes. Snapshots then list no segments, and
-/// segments may be merged.
-pub const RANGES_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// Name of the file with the gaps, in the history's folder and in a backup.
 pub const GAPS_FILE: &str = "gaps.json";
 const CLASSES: [EventClass; 2] = [EventClass::Audit, EventClass::Telemetry];
@@ -270,23 +265,6 @@ impl History {
             .values()
             .flat_map(|segments| segments.sealed().iter().map(|sealed| sealed.info()))
             .collect()
-    }
-
-    /// The segments that a snapshot lists. Nodes below feature level [`RANGES_SINCE`] fetch them, and then assume that
-    /// their history is complete. That would be wrong while this history has a gap that may still be filled, so each
-    /// such gap is listed as a placeholder segment that cannot be fetched.
-    pub fn segments_for_snapshot(&self, level: FeatureLevel) -> Vec<SegmentInfo> {
-        if level >= RANGES_SINCE {
-            return Vec::new();
-        }
-        let unavailable = |gap: &HistoryGap| SegmentInfo {
-            name: format!("gap-{}", gap.indexes.start),
-            first_index: LogIndex::new(gap.indexes.start),
-            last_index: LogIndex::new(gap.last_index()),
-            size_bytes: 0,
-            sha256: [0; 32],
-        };
-        self.segments().into_iter().chain(self.gaps().open().iter().map(unavailable)).collect()
     }
 
     /// Lists the newest `limit` segments with events of a class at these indexes, and seals the open one if it is

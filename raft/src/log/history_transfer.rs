@@ -39,8 +39,6 @@ pub(crate) enum FetchError {
     Peer(#[from] PeerUnavailable),
     #[error("the call has failed: {0}")]
     Call(String),
-    #[error("the node runs an older release, which cannot list its history")]
-    OlderRelease,
     /// The segment was merged or has expired since it was listed.
     #[error("the node no longer has the segment {0}")]
     Gone(String),
@@ -60,10 +58,7 @@ pub(crate) async fn list(
 ) -> Result<Listing, FetchError> {
     let mut client = network::sized(RaftClient::new(peers.channel(peer)?));
     let request = ListHistoryRequest { range: wanted.map(gap_to_wire) };
-    let answer = in_time(client.list_history(request)).await?.map_err(|status| match status.code() {
-        Code::Unimplemented => FetchError::OlderRelease,
-        _ => failed(&status),
-    })?;
+    let answer = in_time(client.list_history(request)).await?.map_err(|status| failed(&status))?;
     let ListHistoryResponse { start, end, segments, gaps } = answer.into_inner();
     let segment = |Segment { name, first_index, last_index, size_bytes, sha256 }| {
         let sha256 = sha256[..].try_into().map_err(|_| FetchError::Call(format!("{name} has no digest")))?;

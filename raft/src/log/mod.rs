@@ -4,7 +4,6 @@ pub mod checkpoints;
 pub mod history;
 pub(crate) mod history_transfer;
 pub mod log_store;
-pub(crate) mod received_list;
 pub mod snapshot_file;
 pub mod snapshot_stream;
 pub(crate) mod snapshots;

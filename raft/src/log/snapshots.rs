@@ -28,8 +28,7 @@ pub struct Snapshot {
     pub meta: SnapshotMeta,
     /// The state after that entry.
     pub state: State,
-    /// The history segments with the events up to that entry; see
-    /// [`History::segments_for_snapshot`](super::history::History::segments_for_snapshot). A backup lists them all.
+    /// In a backup, the history segments with the events up to that entry. Other snapshots list none.
     pub segments: Vec<SegmentInfo>,
 }
 

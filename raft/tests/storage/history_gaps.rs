@@ -4,9 +4,9 @@ use std::fs;
 use std::time::Duration;
 
 use proptest::prelude::*;
-use starling_domain::{EventClass, FeatureLevel, LogIndex, WallTime};
+use starling_domain::{EventClass, LogIndex, WallTime};
 use starling_raft::log::history::{
-    Gaps, History, HistoryError, HistoryGap, HistoryOptions, HistoryPage, RANGES_SINCE, SegmentLimits,
+    Gaps, History, HistoryError, HistoryGap, HistoryOptions, HistoryPage, SegmentLimits,
 };
 use tempfile::TempDir;
 
@@ -216,17 +216,4 @@ fn a_restore_drops_the_events_after_its_state() {
         drop(history);
         assert_eq!(all(&open(&folder)), records(1..=last.min(9)));
     }
-}
-
-#[test]
-fn a_snapshot_for_older_nodes_never_claims_a_complete_history_that_has_a_gap() {
-    let folder = TempDir::new().unwrap();
-    let mut history = with_segments(&folder, &[4], 4);
-    let older = FeatureLevel::new(RANGES_SINCE.get() - 1);
-    assert_eq!(history.segments_for_snapshot(older), history.segments());
-    history.skip(&(5..9)).unwrap();
-    assert!(
-        history.segments_for_snapshot(older).iter().any(|info| history.segment_path(&info.name).is_none())
-    );
-    assert_eq!(history.segments_for_snapshot(RANGES_SINCE), []);
 }

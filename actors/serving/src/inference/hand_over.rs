@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use starling_domain::placement::IDLE_SINCE;
 use starling_domain::{ModelName, NodeId, State};
 use starling_raft::health::ClusterHealth;
 
@@ -100,11 +99,7 @@ fn awaits_successor(
     staying.remove(&this_node);
 
     let will_load = |node_id: &NodeId| {
-        // Older releases do not recognize a stopping node, so they would not load its versions.
-        let knows_stopping =
-            state.members.get(*node_id).is_some_and(|node| node.max_feature_level >= IDLE_SINCE);
-        knows_stopping
-            && !view.is_displaced(*node_id, id)
+        !view.is_displaced(*node_id, id)
             && view.node(*node_id).is_some_and(|report| !report.failed.contains_key(&id))
     };
     !view.holders(id).iter().any(|holder| staying.contains(&holder.node_id))

@@ -15,7 +15,7 @@ use starling_proto::peer::{CopyCountsRequest, FetchCountsRequest};
 use starling_raft::consensus::{Consensus, RaftStatus};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{NodeReports, REPORT_TIMEOUT, RETRY_INTERVAL};
 use crate::traffic::cluster_store::CountsFile;
@@ -31,8 +31,6 @@ const COPY_TIMEOUT: Duration = Duration::from_mins(2);
 const COPY_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// An idle leader checks the copies this often, and a file that could not be written is tried again.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
-/// Placeholder position for a node of an older release, which keeps no copy and is not waited for.
-const NOT_AWAITED: Position = Position { term: u64::MAX, number: 0 };
 
 pub(crate) struct CountCopies {
     file: Mutex<CountsFile>,
@@ -138,7 +136,7 @@ impl NodeReports {
                 positions.insert(node, position);
             }
         }
-        let newer = positions.into_iter().filter(|(_, position)| *position > own && *position != NOT_AWAITED);
+        let newer = positions.into_iter().filter(|(_, position)| *position > own);
         if let Some((node, _)) = newer.max_by_key(|(_, position)| *position) {
             self.fetch_snapshot(node, term).await?;
         }
@@ -163,13 +161,11 @@ impl NodeReports {
                 self.send_copy(node, message, COPY_TIMEOUT).await
             };
 
-            known = answer.as_ref().ok().copied().filter(|position| *position != NOT_AWAITED);
+            known = answer.as_ref().ok().copied();
             match answer {
                 Ok(position) => {
                     self.copies.confirmed.send_modify(|confirmed| confirmed.extend([(node, position)]));
-                    if position == NOT_AWAITED {
-                        sleep(CHECK_EVERY).await;
-                    } else if position >= wanted {
+                    if position >= wanted {
                         let _ = timeout(CHECK_EVERY, newest.changed()).await;
                     }
                 }
@@ -189,13 +185,8 @@ impl NodeReports {
     ) -> Result<Position, Status> {
         let channel = self.peers.channel(to).map_err(|error| Status::unavailable(error.to_string()))?;
         let message = CopyCountsRequest { leader: self.consensus.node_id().get(), ..message };
-        match timeout(limit, PeerInferenceClient::new(channel).copy_counts(message))
-            .await
-            .map_err(timeout_status)?
-        {
-            Err(status) if status.code() == Code::Unimplemented => Ok(NOT_AWAITED),
-            answer => Ok(answer?.into_inner().into()),
-        }
+        let answer = timeout(limit, PeerInferenceClient::new(channel).copy_counts(message)).await;
+        Ok(answer.map_err(timeout_status)??.into_inner().into())
     }
 
     /// Handles the leader's message, and returns the position of this node's copy once it is in the file.

@@ -69,12 +69,6 @@ impl NodeReports {
         let channel = self.peers.channel(node_id).map_err(|error| error.to_string())?;
         let mut client = PeerInferenceClient::new(channel).max_decoding_message_size(REPORT_BYTES_MAX);
         let answer = client.pieces(request.clone()).await.map_err(|status| status.to_string())?;
-        let buckets = answer.into_inner().pieces;
-        // An earlier release does not support rates, and returns machine metrics instead.
-        if request.rates && buckets.iter().any(|bucket| bucket.machine.is_some()) {
-            Err("its release does not report rates".to_owned())
-        } else {
-            Ok(buckets)
-        }
+        Ok(answer.into_inner().pieces)
     }
 }

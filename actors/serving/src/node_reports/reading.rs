@@ -14,7 +14,6 @@ use starling_proto::peer::{NodeReport, NodeReportsRequest};
 use tokio::time::Instant;
 
 use super::{NodeReports, REPORT_BYTES_MAX, REPORT_TIMEOUT, RETRY_INTERVAL};
-use crate::traffic::windows::{READING_INTERVAL, has_windows};
 
 /// The leader's own report is renewed for a reader if it is older than this.
 const OWN_REPORT_MAX_AGE: Duration = Duration::from_millis(100);
@@ -47,9 +46,6 @@ impl NodeReports {
     /// Adds the cluster-wide windows to this node's entry in `reports`. They are marked as incomplete if a healthy node
     /// has not reported lately.
     fn with_cluster_windows(&self, mut reports: Vec<NodeReport>, model_id: Option<u64>) -> Vec<NodeReport> {
-        if !self.traffic.has_cluster_windows() {
-            return reports;
-        }
         let within = (self.interval * UNREPORTED_AFTER_INTERVALS).max(UNREPORTED_AFTER_MIN);
         let applied = self.consensus.applied();
         let healthy = self.peers.health().borrow().healthy.clone();
@@ -126,8 +122,7 @@ impl NodeReports {
         Ok(reports)
     }
 
-    /// Like [`Self::fetch_from_leader`], with these time windows. Nodes of an older release report a window only on
-    /// request, which takes a few seconds. After `timeout`, the reports are returned even if windows are missing.
+    /// Like [`Self::fetch_from_leader`], with these time windows.
     pub async fn fetch_with_windows(
         &self,
         windows: &[Duration],
@@ -157,38 +152,23 @@ impl NodeReports {
         let request = NodeReportsRequest { windows_ms, ..request };
         let deadline = Instant::now() + timeout;
         let mut reason = "there is no leader".to_owned();
-        let mut incomplete = None;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
-                return incomplete.ok_or_else(|| {
-                    InferError::Unavailable(format!(
-                        "the leader did not report the cluster's traffic within {timeout:?}: {reason}"
-                    ))
-                });
+                return Err(InferError::Unavailable(format!(
+                    "the leader did not report the cluster's traffic within {timeout:?}: {reason}"
+                )));
             }
 
             if let Some(leader) = self.consensus.status().leader {
                 match self.query(leader, request.clone(), remaining).await {
-                    Ok(reports) if self.have_counted(&reports, windows) => return Ok(reports),
-                    Ok(reports) => incomplete = Some(reports),
+                    Ok(reports) => return Ok(reports),
                     Err(error) => reason = error,
                 }
             }
 
-            let wait = if incomplete.is_some() { READING_INTERVAL / 4 } else { RETRY_INTERVAL };
-            tokio::time::sleep(wait.min(remaining)).await;
+            tokio::time::sleep(RETRY_INTERVAL.min(remaining)).await;
         }
-    }
-
-    /// Whether the leader has counted these windows, or all healthy nodes have reported them.
-    fn have_counted(&self, reports: &[NodeReport], windows: &[Duration]) -> bool {
-        let has_all = |node_id: &NodeId| {
-            reports.iter().any(|report| report.node_id == node_id.get() && has_windows(report, windows))
-        };
-        windows.is_empty()
-            || reports.iter().any(|report| !report.cluster_windows.is_empty())
-            || self.peers.health().borrow().healthy.iter().all(has_all)
     }
 
     async fn query(

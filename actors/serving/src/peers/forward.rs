@@ -118,10 +118,7 @@ impl Forwarder {
             forwarded.run.span().map(|span| span.begin(SpanWork::Forward { to: peer.node_id }));
         let run =
             RunContext { trace: forward_span.as_deref().map_or(Trace::None, Trace::Span), ..forwarded.run };
-        let legacy_request = wire::for_older_nodes(forwarded.request, run.facts);
-        let request = legacy_request.as_deref().unwrap_or(forwarded.request);
-        let answer =
-            self.attempt(Forwarded { request, run, ..forwarded }, peer).await.and_then(wire::read_relayed);
+        let answer = self.attempt(Forwarded { run, ..forwarded }, peer).await.and_then(wire::read_relayed);
         if let Some(span) = &forward_span {
             span.set_outcome(&answer);
         }

@@ -132,7 +132,6 @@ impl Backend {
             return Err(InferError::InvalidArgument("a forwarded request without the request".to_owned()));
         };
 
-        let is_from_older_node = forwarded.facts.is_none();
         let facts = wire::read_facts(forwarded.facts, &mut request);
         let mut permit = self.admission.enter(&request)?;
         permit.reserve_body_memory(&facts)?;
@@ -177,12 +176,7 @@ impl Backend {
         }
 
         let notes = answer.notes.map(Arc::unwrap_or_clone);
-        let mut answer =
-            ForwardResponse { reply: answer.reply, ..wire::write_response(answer.response, notes) };
-        if is_from_older_node {
-            wire::move_notes_to_parameters(&mut answer);
-        }
-        Ok(answer)
+        Ok(ForwardResponse { reply: answer.reply, ..wire::write_response(answer.response, notes) })
     }
 
     /// Runs a request's copy for a shadow version. Refuses it while live requests are waiting on this node.
@@ -273,11 +267,9 @@ impl PeerInference for PeerInferenceService {
         let is_last = report.is_last;
         let accepts_changes = reports.accept(report) && (!is_last || reports.wait_for_majority().await);
         let boot = reports.listener().boot;
-        let windows = reports.traffic.windows_of_nodes();
-        let windows_ms = windows.iter().map(|over| over.as_secs() * 1_000).collect();
         let scale = reports.scale_as_leader();
         let webhook_progress = reports.notified.answer();
-        Ok(Response::new(NodeReportResponse { boot, windows_ms, scale, accepts_changes, ..webhook_progress }))
+        Ok(Response::new(NodeReportResponse { boot, scale, accepts_changes, ..webhook_progress }))
     }
 
     async fn copy_counts(

@@ -2,9 +2,10 @@
 //! every node computes the same result.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use starling_domain::models::DeviceKind;
-use starling_domain::placement::{CAPACITIES_SINCE, GPUS_LABEL, MEMORY_LABEL, placed_on, ranked};
+use starling_domain::placement::{GPUS_LABEL, MEMORY_LABEL, placed_on, ranked};
 use starling_domain::{Member, Model, NodeId, Ordinal, State};
 
 pub use super::packing::Shortage;
@@ -21,8 +22,7 @@ pub struct Assignments {
 impl Assignments {
     /// Iterates over all versions, so reuse the result for many queries.
     pub fn new(state: &State, candidates: &[NodeId]) -> Self {
-        let with_gpus =
-            capacity_publishers(state).into_iter().filter(|member| member.labels.contains_key(GPUS_LABEL));
+        let with_gpus = state.members.iter().filter(|member| member.labels.contains_key(GPUS_LABEL));
         let gpu_nodes = with_gpus.map(|member| member.node_id).collect();
         let order =
             |model: &Model, ordinal| ranked(model, &capable_nodes(model, ordinal, candidates, &gpu_nodes));
@@ -69,17 +69,11 @@ impl AssignmentCache {
     }
 }
 
-/// All members, or none while one is too old to publish its capacity or to place by it.
-fn capacity_publishers(state: &State) -> Vec<&Member> {
-    let all_publish = state.members.iter().all(|member| member.max_feature_level >= CAPACITIES_SINCE);
-    if all_publish { state.members.iter().map(|member| -> &Member { member }).collect() } else { Vec::new() }
-}
-
 /// The memory budget of each candidate node, in bytes. Empty unless every candidate has published one.
 pub(super) fn budgets(state: &State, candidates: &[NodeId]) -> BTreeMap<NodeId, u64> {
-    let budget = |member: &Member| Some((member.node_id, member.labels.get(MEMORY_LABEL)?.parse().ok()?));
-    let members =
-        capacity_publishers(state).into_iter().filter(|member| candidates.contains(&member.node_id));
+    let budget =
+        |member: &Arc<Member>| Some((member.node_id, member.labels.get(MEMORY_LABEL)?.parse().ok()?));
+    let members = state.members.iter().filter(|member| candidates.contains(&member.node_id));
     members.map(budget).collect::<Option<_>>().unwrap_or_default()
 }
 

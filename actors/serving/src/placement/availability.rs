@@ -13,7 +13,7 @@ use starling_proto::peer::NodeReport;
 use super::assignment::{Assignments, budgets};
 use super::footprint::{Footprint, Residents, binding_footprint};
 use super::nodes::candidates;
-use super::rank::{has_ranks, rank};
+use super::rank::rank;
 use super::readiness_view::ReadinessView;
 use crate::routing::idle_time::has_traffic;
 use crate::routing::routing_table::VersionId;
@@ -152,12 +152,11 @@ impl<'a> PlacementView<'a> {
                 capacity.is_none_or(|capacity| capacity.fits_budget(id, footprint, freed))
             };
 
-            // If memory is the only obstacle, unloading `freed` may remove it. That requires a cluster in which all
-            // nodes give out memory by priority (`has_ranks`).
+            // If memory is the only obstacle, unloading `freed` may remove it.
             let reason = match failure {
                 None if fits(&[]) => return Availability::Loadable,
                 Some(failure) if !failure.lacks_memory => failure.reason.clone(),
-                _ if !freed.is_empty() && has_ranks(self.state) && fits(freed) => {
+                _ if !freed.is_empty() && fits(freed) => {
                     fits_in_place = true;
                     continue;
                 }

@@ -2,16 +2,13 @@
 
 use std::collections::HashMap;
 
-use starling_domain::{FeatureLevel, Ordinal};
+use starling_domain::Ordinal;
 use tokio::time::Instant;
 
 use super::footprint::{Footprint, Residents};
 use super::rank::MemoryPriority;
 use crate::routing::routing_table::VersionId;
 
-/// Feature level from which nodes report which versions their requests wait for. Without that, an evicted version
-/// would not be loaded again for the request of a peer.
-pub(super) const BUDGET_SINCE: FeatureLevel = FeatureLevel::new(16);
 /// The default budget leaves this much of the node's memory to everything else, or a fifth if that is more.
 const RESERVE_MIN: u64 = 256 << 20;
 

@@ -10,7 +10,7 @@ use starling_domain::{Model, ModelName, Models, NodeId, Ordinal, Phase, State, V
 
 use super::footprint::{Footprint, Residents, footprint};
 use super::placement_plan::routed_and_newest;
-use super::rank::{MemoryPriority, Rank, has_ranks, memory_priorities, rank};
+use super::rank::{MemoryPriority, Rank, memory_priorities, rank};
 use crate::routing::idle_time::is_outdated;
 use crate::routing::routing_table::VersionId;
 
@@ -99,10 +99,9 @@ impl Claim<'_> {
     }
 }
 
-/// Versions in placement order. All nodes must compute the same order, so ranks are used only once all support them.
+/// Versions in placement order. All nodes must compute the same order.
 fn in_priority_order(state: &State) -> Vec<Claim<'_>> {
     let mut all = Vec::new();
-    let has_ranks = has_ranks(state);
     for model in state.models.iter() {
         let kept = routed_and_newest(state, model);
         let model: &Model = model;
@@ -110,11 +109,7 @@ fn in_priority_order(state: &State) -> Vec<Claim<'_>> {
         let versions = may_be_loaded(model).filter(|it| {
             has_idle_time || kept.contains(&it.ordinal) || is_outdated(state, model, it.ordinal)
         });
-        let legacy_rank = if has_idle_time { Rank::Idle } else { Rank::Fixed };
-        let ranked = versions.map(|version| {
-            let version_rank = if has_ranks { rank(state, model, version) } else { legacy_rank };
-            (version_rank, version)
-        });
+        let ranked = versions.map(|version| (rank(state, model, version), version));
         let claim = |(memory_priority, version)| Claim {
             memory_priority,
             model,
@@ -132,27 +127,20 @@ fn in_priority_order(state: &State) -> Vec<Claim<'_>> {
 struct Capacity {
     budget: u64,
     residents: Residents,
-    /// Whether versions are assumed to load in the order that needs the least memory. It is false until all nodes
-    /// support ranks, and a version must then fit even if it is loaded last.
-    has_best_order: bool,
 }
 
 impl Capacity {
-    fn new(state: &State, budget: u64) -> Self {
-        Self { budget, residents: Residents::default(), has_best_order: has_ranks(state) }
+    fn new(budget: u64) -> Self {
+        Self { budget, residents: Residents::default() }
     }
 
     fn left(&self) -> u64 {
         self.budget.saturating_sub(self.residents.bytes())
     }
 
-    /// Whether there is enough memory to load a version with this footprint.
+    /// Whether a version with this footprint fits, if versions load in the order that needs the least memory.
     fn has_memory_for(&self, footprint: Footprint) -> bool {
-        if self.has_best_order {
-            self.residents.fit_with(footprint, self.budget)
-        } else {
-            footprint.while_loading() <= self.left()
-        }
+        self.residents.fit_with(footprint, self.budget)
     }
 }
 
@@ -170,10 +158,10 @@ pub(super) fn pack(
     }
 
     let mut capacities: BTreeMap<NodeId, Capacity> =
-        budgets.iter().map(|(node, budget)| (*node, Capacity::new(state, *budget))).collect();
+        budgets.iter().map(|(node, budget)| (*node, Capacity::new(*budget))).collect();
 
     // A hypothetical added node, which shows whether scaling out would end a shortage.
-    let mut new_node = Capacity::new(state, budgets.values().copied().max().unwrap_or(0));
+    let mut new_node = Capacity::new(budgets.values().copied().max().unwrap_or(0));
     for claim in in_priority_order(state) {
         let Claim { memory_priority, model, version, footprint } = claim;
         let ordinal = version.ordinal;

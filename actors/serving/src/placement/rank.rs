@@ -1,7 +1,6 @@
 //! Orders versions by their priority for memory, from the replicated state alone. A version is unloaded after its
 //! idle time without requests.
 
-use starling_domain::placement::MEMORY_RANKS_SINCE;
 use starling_domain::{Model, Phase, State, Version};
 
 use super::placement_plan::loads_on_demand;
@@ -12,8 +11,6 @@ use crate::routing::idle_time::has_traffic;
 pub(super) enum Rank {
     /// The version has traffic, and either has no idle time or is in a rollout. It is never evicted.
     Fixed,
-    /// The version has no traffic and no idle time, but stays because older releases would not reload it on request.
-    Kept,
     /// The version is being pushed.
     Pushed,
     /// The version has traffic and an idle time. The least recently used one is evicted.
@@ -37,7 +34,7 @@ pub struct MemoryPriority {
 impl Rank {
     /// Whether such a version is never evicted.
     pub(super) fn is_resident(self) -> bool {
-        matches!(self, Self::Fixed | Self::Kept)
+        self == Self::Fixed
     }
 
     /// Whether such a version evicts others only while a request waits for it.
@@ -46,25 +43,16 @@ impl Rank {
     }
 }
 
-/// Whether all members support evicting versions without traffic.
-pub(super) fn has_ranks(state: &State) -> bool {
-    state.members.iter().all(|member| member.max_feature_level >= MEMORY_RANKS_SINCE)
-}
-
 pub(super) fn rank(state: &State, model: &Model, version: &Version) -> Rank {
     if version.phase == Phase::Registered {
         return Rank::Pushed;
     }
-    let gets_traffic = has_traffic(state, model, version.ordinal);
-    let is_on_demand = loads_on_demand(state, model, version.ordinal);
-    if !gets_traffic && has_ranks(state) {
+    if !has_traffic(state, model, version.ordinal) {
         Rank::Spare
-    } else if is_on_demand {
+    } else if loads_on_demand(state, model, version.ordinal) {
         Rank::Idle
-    } else if gets_traffic {
-        Rank::Fixed
     } else {
-        Rank::Kept
+        Rank::Fixed
     }
 }
 

@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_domain::models::{CLASSES_SINCE, OutputClasses};
+use starling_domain::codec::FEATURE_LEVEL_MIN;
+use starling_domain::models::OutputClasses;
 use starling_domain::{Command, Model, ModelCommand, ModelName, NodeId, Phase, Principal, RequestId, State};
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
@@ -38,6 +39,11 @@ pub async fn run(consensus: Consensus, peers: Peers, board: Arc<ReadinessBoard>)
     let mut health = peers.health();
     let mut view = board.watch_view();
     let mut pending = Pending::default();
+    // Below the minimum level, every proposal would be refused.
+    if applied.wait_for(|applied| applied.state.cluster.feature_level >= FEATURE_LEVEL_MIN).await.is_err() {
+        return;
+    }
+
     loop {
         if !status.borrow_and_update().is_leader {
             pending = Pending::default();
@@ -81,8 +87,6 @@ struct Pending {
     changes: ModelChanges,
     /// The nodes on which versions may be placed.
     candidates: Vec<NodeId>,
-    /// Whether the cluster's feature level allows storing class labels.
-    stores_classes: bool,
     by_model: HashMap<ModelName, BTreeMap<VersionId, Progress>>,
     assignments: Assignments,
     cache: AssignmentCache,
@@ -109,11 +113,6 @@ impl Pending {
         view: &ReadinessView,
         now: Instant,
     ) -> Vec<ModelCommand> {
-        if !self.stores_classes && state.cluster.feature_level >= CLASSES_SINCE {
-            // Versions from earlier releases get their classes stored now.
-            self.stores_classes = true;
-            self.changes = ModelChanges::default();
-        }
         let mut changed = self.changes.take(state, view);
         changed.extend(self.timers.take_due(now));
         let candidates = candidates(state, available);
@@ -142,7 +141,7 @@ impl Pending {
             .retain(|ordinal| model.versions.get(ordinal).is_some_and(|one| one.phase == Phase::Registered));
         wanted.sort_unstable();
 
-        let mut proposals = if self.stores_classes { unstored_classes(model, view) } else { Vec::new() };
+        let mut proposals = unstored_classes(model, view);
         let mut due = Vec::new();
         for ordinal in wanted {
             let id = VersionId { model_id: model.id, ordinal };

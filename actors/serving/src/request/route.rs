@@ -77,9 +77,7 @@ impl InferenceInner {
             attributes: Attributes { parameters: Some(&request.parameters), metadata: context.metadata },
         };
         let mut routed = route(&table, requested, || self.decisions.next())?;
-        if table.ids_include_assignment {
-            routed.record_assignment(|| self.consensus.log_time_at(at));
-        }
+        routed.record_assignment(|| self.consensus.log_time_at(at));
         // A request that names a version gets it, whatever the weights are.
         let is_reliable =
             routed.model.fence.is_none() || !requested.version.is_empty() || table.lease.covers(at);

@@ -146,15 +146,6 @@ mod tests {
         assert_eq!(noted(&cluster, "v2").1, None, "the request named its version");
     }
 
-    #[test]
-    fn ids_include_the_assignment_once_every_node_can_read_it() {
-        let mut cluster = cluster();
-        let before = table_of(&cluster);
-        assert!(!before.ids_include_assignment);
-        cluster.raise(7);
-        assert!(before.updated(&cluster.state).unwrap().ids_include_assignment);
-    }
-
     fn reported(routed: &Routed) -> (Option<String>, Option<String>) {
         (routed.rollout().map(|rollout| rollout.name.to_string()), routed.arm_name().map(str::to_owned))
     }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 
-use starling_domain::rollouts::{BY_DECISION_SINCE, Rollout};
+use starling_domain::rollouts::Rollout;
 use starling_domain::routes::fence::{Fence, WhenCutOff};
 use starling_domain::{LogIndex, Model, ModelName, Ordinal, Phase, Route, State, Version, VersionRef};
 use starling_engine::VersionKey;
@@ -312,8 +312,6 @@ pub struct RoutingTable {
     fenced: Vec<Arc<RoutedModel>>,
     /// The leader's time-limited permission for this node to use the fenced routes.
     pub lease: Lease,
-    /// Whether every node supports prediction ids that contain the assigned version.
-    pub ids_include_assignment: bool,
 }
 
 impl RoutingTable {
@@ -358,11 +356,7 @@ impl RoutingTable {
             changed.insert(name);
         }
 
-        let ids_include_assignment = state.cluster.feature_level >= BY_DECISION_SINCE;
-        if changed.is_empty()
-            && !have_documents_changed
-            && ids_include_assignment == self.ids_include_assignment
-        {
+        if changed.is_empty() && !have_documents_changed {
             return None;
         }
 
@@ -370,13 +364,7 @@ impl RoutingTable {
         let renewed =
             changed.iter().filter_map(|name| by_name.get(name)).filter(|model| model.fence.is_some());
         let fenced = kept.chain(renewed).map(Arc::clone).collect();
-        Some(Self {
-            state: state.clone(),
-            by_name,
-            fenced,
-            lease: self.lease.inherited(),
-            ids_include_assignment,
-        })
+        Some(Self { state: state.clone(), by_name, fenced, lease: self.lease.inherited() })
     }
 
     /// The state from which the table was made. Parts that do not concern routing may be out of date.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use starling_domain::{FeatureLevel, NodeId, State};
+use starling_domain::{NodeId, State};
 use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::{ClusterWindow, Exposures, Window};
 use starling_raft::consensus::Consensus;
@@ -26,7 +26,6 @@ use super::windows::{WINDOWS, Windows};
 use super::{CellKey, Ledger, TrafficCell};
 use crate::routing::routing_table::VersionId;
 
-const CLUSTER_WINDOWS_SINCE: FeatureLevel = FeatureLevel::new(18);
 /// Readers of a time window must ask for it again within this time.
 const CLIENT_WINDOW_TTL: Duration = Duration::from_secs(10);
 
@@ -171,7 +170,8 @@ impl TrafficSection {
         if let Some((passed, new_counts)) = windows.mark(now, ledgers.clone()) {
             self.history.add(passed, &new_counts);
         }
-        self.windows_of_nodes().into_iter().map(|over| windows.to_wire(now, over)).collect()
+        // Alerts read the windows of the cluster. Only autoscaling needs one of each node, the last minute.
+        vec![windows.to_wire(now, WINDOWS[0])]
     }
 
     /// Adds to the report the A/B test units (such as users) that the leader does not know yet, and returns them.
@@ -220,16 +220,6 @@ impl TrafficSection {
         let mut client_windows = self.client_windows.lock();
         client_windows.extend(windows.iter().map(|over| (*over, Instant::now())));
         client_windows.retain(|over, at| WINDOWS.contains(over) && at.elapsed() < CLIENT_WINDOW_TTL);
-    }
-
-    /// Whether alerts read the windows of the cluster. Nodes of older releases add up those of all nodes.
-    pub(crate) fn has_cluster_windows(&self) -> bool {
-        self.consensus.applied().state.cluster.feature_level >= CLUSTER_WINDOWS_SINCE
-    }
-
-    /// The windows that each node reports. Autoscaling needs the last minute.
-    pub(crate) fn windows_of_nodes(&self) -> Vec<Duration> {
-        if self.has_cluster_windows() { vec![WINDOWS[0]] } else { self.wanted_windows() }
     }
 
     /// Sorted from short to long.

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use starling_domain::Ordinal;
-use starling_proto::peer::NodeReport;
 use starling_proto::peer::node_report::Window as WireWindow;
 use starling_proto::peer::node_report::window::Counts as WireCounts;
 
@@ -180,11 +179,6 @@ pub(super) fn to_wire(version: Option<VersionId>, recent: &WindowCounts, over: D
         queued: recent.queued,
         queue_us: recent.queue_micros,
     }
-}
-
-pub(crate) fn has_windows(report: &NodeReport, windows: &[Duration]) -> bool {
-    let reported = |window: &WireWindow| Duration::from_millis(window.over_ms);
-    windows.iter().all(|over| report.windows.iter().any(|window| reported(window) == *over))
 }
 
 /// Reads the counts that another node has sent.

@@ -112,7 +112,6 @@ async fn run(
             addresses,
             seeds: Vec::new(),
             members: Arc::new(Vec::new),
-            may_compress: Arc::new(|| true),
             interval: Duration::from_secs(1),
             tls: PeerTls::default(),
         });

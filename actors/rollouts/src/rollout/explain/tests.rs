@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 
 use starling_domain::VersionRef;
-use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::rollouts::spec::Strategy;
 use starling_domain::routes::rules::{Attribute, Condition, Rule, Test};
 use starling_serving::routing::decision_ids::{DecisionIds, DecisionSerial};
@@ -84,10 +83,6 @@ fn a_million_past_decisions_are_replayed_from_their_ids_and_the_events_to_the_by
     let mut past: Vec<String> = Vec::new();
     for number in 0..CHANGES {
         change(&mut cluster, number);
-        if number == CHANGES / 2 {
-            // From now on, ids contain the version that a rollout assigned.
-            cluster.raise(FEATURE_LEVEL_SUPPORTED.get());
-        }
         let table = RoutingTable::default().updated(&cluster.state).unwrap();
         for request in 0..DECISIONS_PER_EPOCH {
             // Two of three requests have a key.
@@ -95,7 +90,8 @@ fn a_million_past_decisions_are_replayed_from_their_ids_and_the_events_to_the_by
             let attributes = Attributes::default();
             let requested = RouteRequest { model: "digits", version: "", key: key.as_deref(), attributes };
             let mut routed = route(&table, requested, || ids.next()).unwrap();
-            if table.ids_include_assignment {
+            // The ids of old releases do not contain the version that a rollout assigned.
+            if number >= CHANGES / 2 {
                 routed.record_assignment(|| cluster.state.cluster.log_time);
             }
             let id = routed.decision.to_string();

@@ -57,9 +57,6 @@ impl DirectPool {
             Some(PoolSlot::Closed { until }) if Instant::now() < *until => return None,
             Some(PoolSlot::Closed { .. }) | None => {}
         }
-        if !self.peers.accepts_direct(node_id) {
-            return None;
-        }
         slots.insert(node_id, PoolSlot::Opening);
         // The task runs on this core's own runtime and is aborted with it.
         tokio::spawn(Arc::clone(self).keep(core, peer.clone()));

@@ -8,7 +8,7 @@ use starling_domain::{ModelName, Version};
 
 use super::{Demand, Done, Entry, Phase, PlacementFollower, Work};
 use crate::placement::footprint::{Footprint, Residents, binding_footprint, footprint};
-use crate::placement::memory_budget::{BUDGET_SINCE, Capacity, EvictionOrder, claim, free_capacity};
+use crate::placement::memory_budget::{Capacity, EvictionOrder, claim, free_capacity};
 use crate::placement::placement_plan::{LoadOrder, PlacementInput};
 use crate::placement::rank::{MemoryPriority, Rank, rank};
 use crate::placement::readiness_view::LoadFailure;
@@ -62,11 +62,6 @@ pub(super) fn demand(input: &PlacementInput<'_>, name: &ModelName, id: VersionId
     }
 }
 
-/// Whether all members are new enough to support memory budgets.
-fn supports_budgets(input: &PlacementInput<'_>) -> bool {
-    input.state.members.iter().all(|member| member.max_feature_level >= BUDGET_SINCE)
-}
-
 impl Work {
     fn entries(&self) -> impl Iterator<Item = (&VersionId, &Entry)> {
         self.models.values().flat_map(|model| &model.entries)
@@ -93,9 +88,6 @@ impl PlacementFollower {
     pub(super) fn admit(&self, work: &mut Work, input: &PlacementInput<'_>, order: &LoadOrder) -> Admission {
         let budget = self.model_memory;
         let needed = work.footprint_of(order).while_loading();
-        if !supports_budgets(input) {
-            return Admission::Start;
-        }
         let fits_now = work.memory.total().saturating_add(needed) <= budget.bytes;
         if !fits_now && !is_needed_now(input, &order.key.model, order.id) {
             // Running loads will soon free the memory that their model files take.
@@ -191,7 +183,6 @@ impl PlacementFollower {
                 .filter(|priority| priority.rank == Rank::Pushed);
             if let Some(priority) = priority
                 && self.model_memory.is_strict
-                && supports_budgets(input)
                 && let Some(failure) = self.memory_shortage(work, input, &name, id, priority)
             {
                 self.unload_to_free_memory(work, input, &name, id, Done::Load(Err(failure)));
@@ -203,7 +194,6 @@ impl PlacementFollower {
     pub(super) fn return_to_budget(&self, work: &mut Work, input: &PlacementInput<'_>) {
         let budget = self.model_memory.bytes;
         if work.memory.total() > budget
-            && supports_budgets(input)
             && let Capacity::After(unloads) = free_capacity(budget, 0, &self.memory_holders(work, input))
         {
             unloads.into_iter().for_each(|id| self.displace(work, input, id));
@@ -237,7 +227,7 @@ impl PlacementFollower {
             Phase::Loaded { loaded_at, .. } => *loaded_at,
         };
         Some(match ranked(input, &entry.key.model, id).map(|(rank, _)| rank) {
-            Some(Rank::Fixed | Rank::Kept) => EvictionOrder::Fixed,
+            Some(Rank::Fixed) => EvictionOrder::Fixed,
             None | Some(Rank::Pushed) => EvictionOrder::Busy,
             Some(_) if input.view.is_awaited(id) || self.usage.is_awaited(id) => EvictionOrder::Busy,
             Some(Rank::Idle) => {
