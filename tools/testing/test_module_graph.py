@@ -8,6 +8,8 @@ from collections import defaultdict
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+SOURCE_FOLDERS = ("actors", "libs", "node", "raft")
+RUNNER = ROOT / "libs/engine/python/starling_runner"
 Graph = dict[str, set[str]]
 
 
@@ -61,11 +63,31 @@ def files_with(pattern: str, *folders: str) -> set[str]:
     return {name for name, text in code.items() if "test" not in name and re.search(pattern, text)}
 
 
+def outdated_gates() -> set[str]:
+    """Returns the names of the constants for feature levels that every cluster has reached before it accepts changes."""
+    sources = (path.read_text() for folder in SOURCE_FOLDERS for path in (ROOT / folder).rglob("*.rs"))
+    constant = r"const (\w+): (?:\w+::)*FeatureLevel =\s+(?:\w+::)*FeatureLevel::new\((\d+)\)"
+    levels = [(name, int(level)) for text in sources for name, level in re.findall(constant, text)]
+    runner = (path.read_text() for path in RUNNER.rglob("*.py"))
+    levels += [(name, int(level)) for text in runner for name, level in re.findall(r"(\w+_SINCE) = (\d+)\n", text)]
+    minimum = dict(levels)["FEATURE_LEVEL_MIN"]
+    return {name for name, level in levels if name.endswith("_SINCE") and level <= minimum}
+
+
 class ModuleGraph(unittest.TestCase):
     def test_the_source_has_no_packed_lets_no_constant_filters_and_no_functions_named_of(self) -> None:
         packed_let = r"let \((mut )?\w+(, (mut )?\w+)+\) =\s+\(([^();]|\([^();]*\))*,"
         for pattern in (packed_let, r"\.filter\(\|_\|", r"fn of\b"):
-            self.assertEqual(files_with(pattern, "actors", "libs", "node", "raft"), set(), pattern)
+            self.assertEqual(files_with(pattern, *SOURCE_FOLDERS), set(), pattern)
+
+    def test_only_the_domain_has_gates_at_or_below_the_minimum_feature_level(self) -> None:
+        gates = outdated_gates()
+        # Removing a node is how a cluster below the minimum reaches it, so that gate stays.
+        gates.remove("HANDOVER_SINCE")
+        pattern = rf"\b({'|'.join(gates)})\b"
+        rust = {name for name in files_with(pattern, *SOURCE_FOLDERS) if not name.startswith("libs/domain/")}
+        python = {path.name for path in RUNNER.rglob("*.py") if re.search(pattern, path.read_text())}
+        self.assertEqual(rust | python, set())
 
     def test_values_depend_on_no_other_crate_and_the_engine_not_on_the_cluster(self) -> None:
         self.assertEqual(dependencies("libs/tensors") | dependencies("libs/timing"), set())

@@ -120,14 +120,14 @@ fn decide(
         let job = spec_of::<Job>(Arc::as_ref(resource));
         // A job whose spec cannot be parsed has no version, and gets no message about it.
         let version = job.as_ref().map_or_else(|| Err(String::new()), |job| version_of(state, job));
-        ParsedJob::new(resource, job, version, state.cluster.feature_level)
+        ParsedJob::new(resource, job, version)
     };
     let jobs: Vec<ParsedJob> = all_of::<Job>(state).map(parse).collect();
     let mut details = next_steps(&jobs, workers, now);
     let is_member = |node| state.members.get(NodeId::new(node)).is_some();
     details.extend(jobs.iter().flat_map(|job| removed_consumers(job, is_member)));
     // Updates that start a run may need a command of their own. Those are moved out of `details`.
-    let starts = jobs.iter().filter_map(|job| start::take_from(&mut details, &job.resource, state));
+    let starts = jobs.iter().filter_map(|job| start::take_from(&mut details, &job.resource));
     let starts = Vec::from_iter(starts);
     let statuses: Vec<_> = jobs.iter().filter_map(|job| status(job, workers, all_reported, now)).collect();
     let ready_to_delete =

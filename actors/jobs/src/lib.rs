@@ -46,7 +46,7 @@ use jiff::tz::TimeZone;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_domain::models::OutputClasses;
-use starling_domain::{FeatureLevel, ModelName, State, VersionRef};
+use starling_domain::{ModelName, State, VersionRef};
 use starling_resources::csv::Csv;
 use starling_resources::duration::ManifestDuration;
 use starling_resources::{FieldError, Kind, OneOrMany, Subject, locations};
@@ -64,12 +64,6 @@ pub use self::topic::{check_source, check_target};
 /// The keywords that `start` accepts besides a timestamp.
 const START_KEYWORDS: [&str; 3] = ["earliest", "latest", "committed"];
 const BAD_ROWS_MAX: u64 = 1_000;
-/// From this level on, a job can write to partitions of a table. A plan also stores where the output goes, and a run
-/// whose plan is outdated is replaced by a new run.
-pub const PARTITIONS_SINCE: FeatureLevel = FeatureLevel::new(18);
-/// From this level on, a plan stores the types of the output columns, and the table of bad rows records the output
-/// partition of each row.
-const OUTPUT_TYPES_SINCE: FeatureLevel = FeatureLevel::new(19);
 
 /// Batch or stream inference: scores rows with a model, and writes the predictions to a folder, table or
 /// topic.

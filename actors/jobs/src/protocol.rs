@@ -80,13 +80,6 @@ pub struct WorkerRequest {
     /// `None` unless the job is a stream for which Kafka has stored an offset at some time.
     #[serde(default)]
     pub begun: Option<StartedStream>,
-    /// Whether a node of an earlier release may score or commit a part of a new plan.
-    #[serde(default)]
-    pub has_older_nodes: bool,
-    /// Whether every node's release supports two features: writing the column types that a plan specifies, and
-    /// storing the rows that could not be scored by partition.
-    #[serde(default)]
-    pub has_output_types: bool,
     pub task: WorkerTask,
 }
 

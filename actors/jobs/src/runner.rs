@@ -171,7 +171,6 @@ impl JobRunner {
         // The job's id identifies its Kafka consumer group and its record of committed runs. It includes the id of the
         // cluster that created the job, so it stays the same after a restore, and no new job can get the same id.
         let cluster = self.consensus.cluster_id_at(resource.uid).uuid().simple().to_string();
-        let level = self.consensus.applied().state.cluster.feature_level;
         Ok(WorkerRequest {
             spec,
             to_template: job.to.clone(),
@@ -186,8 +185,6 @@ impl JobRunner {
             config: JobsConfig { python, ..config.clone() },
             log: None,
             begun: super::run::started_stream(resource),
-            has_older_nodes: level < super::PARTITIONS_SINCE,
-            has_output_types: level >= super::OUTPUT_TYPES_SINCE,
             task,
         })
     }

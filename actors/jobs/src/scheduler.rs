@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use starling_domain::resources::DetailUpdate;
-use starling_domain::{FeatureLevel, LogIndex, Resource};
+use starling_domain::{LogIndex, Resource};
 use starling_resources::locations::covers;
 
 use super::cron::{self, DueRuns};
@@ -43,8 +43,6 @@ pub(super) struct ParsedJob {
     /// Label and digest of the version that a new run would use, or the reason why there is none.
     pub version: Result<(String, String), String>,
     pub runs: Vec<StoredRun>,
-    /// The cluster's feature level.
-    pub level: FeatureLevel,
 }
 
 impl ParsedJob {
@@ -52,9 +50,8 @@ impl ParsedJob {
         resource: &Arc<Resource>,
         job: Option<Job>,
         version: Result<(String, String), String>,
-        level: FeatureLevel,
     ) -> Self {
-        Self { resource: Arc::clone(resource), job, version, runs: runs_of(resource), level }
+        Self { resource: Arc::clone(resource), job, version, runs: runs_of(resource) }
     }
 }
 

@@ -4,8 +4,8 @@
 //! A run's plan divides its input into parts. A run has a generated id, and may also have a `run_id` from its caller.
 
 use jiff::Timestamp;
-use starling_domain::resources::{ATOMIC_DETAILS_SINCE, DETAILS_FOR_STARTS_MAX, DetailUpdate};
-use starling_domain::{FeatureLevel, LogIndex, Resource, ResourceCommand, State};
+use starling_domain::resources::{DETAILS_FOR_STARTS_MAX, DetailUpdate};
+use starling_domain::{LogIndex, Resource, ResourceCommand};
 use starling_resources::document::spec_of;
 
 use super::run::{
@@ -14,7 +14,7 @@ use super::run::{
 };
 use super::schedule::SCHEDULE;
 use super::scheduler::{DATED_RUNS_WAITING_MAX, has_only_bad_rows};
-use super::{Job, PARTITIONS_SINCE, Write, cron};
+use super::{Job, Write, cron};
 
 /// Every start changes this detail, so that only one of two simultaneous starts is written.
 const START_GUARD: &str = ".runs";
@@ -49,13 +49,12 @@ pub struct Start {
     pub warning: Option<String>,
 }
 
-/// `details` is the number of details of all resources, and `level` the cluster's feature level.
+/// `details` is the number of details of all resources.
 pub fn decide(
     resource: &Resource,
     job: &Job,
     request: RunRequest<'_>,
     details: usize,
-    level: FeatureLevel,
     now: Timestamp,
 ) -> Result<Start, StartError> {
     let key = &resource.key;
@@ -109,13 +108,10 @@ pub fn decide(
             || has_only_bad_rows(existing)
             || existing.parts.values().any(|part| part.part.is_permanent);
 
-        // Nodes of an earlier release resume without checking whether the input has changed. That is acceptable only
-        // once the commit has started, because the run then keeps its first input anyway.
-        let is_safe_to_resume = level >= PARTITIONS_SINCE || earlier.has_started_commit;
-        if can_resume && !would_fail_again && is_safe_to_resume {
+        if can_resume && !would_fail_again {
             let requested =
                 StoredRun { run: Run { asked: run.asked, ..earlier.clone() }, ..existing.clone() };
-            return start(&existing.id, resume(resource, &requested, level));
+            return start(&existing.id, resume(resource, &requested));
         }
 
         // A new run could append the same rows a second time.
@@ -231,13 +227,13 @@ pub fn resumable<'a>(job: &Resource, runs: &'a [StoredRun]) -> Result<&'a Stored
 
 /// Returns the updates that resume a run. It normally goes back to planning, where its input is compared with its plan.
 /// Finished parts are kept, and the failure counts of all others are reset.
-pub fn resume(job: &Resource, existing: &StoredRun, level: FeatureLevel) -> Vec<DetailUpdate> {
+pub fn resume(job: &Resource, existing: &StoredRun) -> Vec<DetailUpdate> {
     let replaces_output = spec_of::<Job>(job).is_some_and(|job| job.write == Some(Write::Replace));
     // An interrupted commit may have written rows already. Unless they get replaced, the run must finish that output.
     let must_keep_input = existing.run.has_started_commit && !replaces_output;
     let state = match existing.run.plan {
         None => RunStage::Waiting,
-        Some(_) if must_keep_input || level < PARTITIONS_SINCE => RunStage::Scoring,
+        Some(_) if must_keep_input => RunStage::Scoring,
         Some(_) => RunStage::Planning,
     };
     let warning = if must_keep_input {
@@ -259,12 +255,9 @@ pub fn resume(job: &Resource, existing: &StoredRun, level: FeatureLevel) -> Vec<
     updates
 }
 
-/// Builds the command for updates that create or resume a run. From [`ATOMIC_DETAILS_SINCE`] on, the command changes
-/// nothing if another run of the job has started since `state`.
-pub fn command(mut details: Vec<DetailUpdate>, job: &Resource, state: &State) -> ResourceCommand {
-    if state.cluster.feature_level < ATOMIC_DETAILS_SINCE {
-        return ResourceCommand::SetDetails { details };
-    }
+/// Builds the command for updates that create or resume a run. It changes nothing if another run of the
+/// job has started since `job` was read.
+pub fn command(mut details: Vec<DetailUpdate>, job: &Resource) -> ResourceCommand {
     let after = job.details.get(START_GUARD).map(|detail| detail.index).unwrap_or_default();
     // The update applies only if the guard was last changed at the log index `after`.
     details.push(set_detail(job, START_GUARD.to_owned(), after, &after.get()));
@@ -273,11 +266,7 @@ pub fn command(mut details: Vec<DetailUpdate>, job: &Resource, state: &State) ->
 
 /// If the scheduler's `updates` create a run of this job, moves that update into a command of its own. The updates that
 /// advance the schedule or end the replaced run move with it, so that they apply only if the new run is created.
-pub(super) fn take_from(
-    updates: &mut Vec<DetailUpdate>,
-    job: &Resource,
-    state: &State,
-) -> Option<ResourceCommand> {
+pub(super) fn take_from(updates: &mut Vec<DetailUpdate>, job: &Resource) -> Option<ResourceCommand> {
     // An update that is based on no log entry creates its detail, and one with `is_last` deletes it.
     let is_new = |it: &DetailUpdate| {
         it.uid == job.uid && it.about.starts_with("run ") && it.after == LogIndex::default()
@@ -291,5 +280,5 @@ pub(super) fn take_from(
     let belongs_to_start =
         |it: &DetailUpdate| it.uid == job.uid && (&*it.about == SCHEDULE || is_replaced(it));
     let taken = updates.extract_if(.., |it| is_new(it) || belongs_to_start(it));
-    Some(command(taken.collect(), job, state))
+    Some(command(taken.collect(), job))
 }

@@ -52,11 +52,11 @@ impl World {
     fn decide(&self, time: Option<&str>, run_id: &str) -> Result<Start, StartError> {
         let job = self.job();
         let request = RunRequest { time, run_id: Some(run_id) };
-        start::decide(&job, &spec_of(&job).unwrap(), request, 0, super::PARTITIONS_SINCE, self.now)
+        start::decide(&job, &spec_of(&job).unwrap(), request, 0, self.now)
     }
 
     fn command(&self, start: Start) -> Command {
-        Command::Resource(start::command(start.updates, &self.job(), &self.cluster.state))
+        Command::Resource(start::command(start.updates, &self.job()))
     }
 
     fn start(&mut self, time: Option<&str>, run_id: &str) -> String {
@@ -87,9 +87,9 @@ impl World {
     /// The commands of one round of the leader.
     fn round(&self) -> Vec<Command> {
         let job = self.job();
-        let parsed = ParsedJob::new(&job, spec_of(&job), Ok(Default::default()), super::PARTITIONS_SINCE);
+        let parsed = ParsedJob::new(&job, spec_of(&job), Ok(Default::default()));
         let mut details = next_steps(&[parsed], &[], SchedulerTime { wall: self.now, log_micros: 0 });
-        let start = start::take_from(&mut details, &job, &self.cluster.state);
+        let start = start::take_from(&mut details, &job);
         [ResourceCommand::SetDetails { details }].into_iter().chain(start).map(Command::Resource).collect()
     }
 
@@ -181,14 +181,7 @@ fn a_backfill_is_bounded_and_leaves_capacity_for_the_scheduled_run() {
     }
     let job = World::new("").job();
     let now = NOW.parse().unwrap();
-    let full = start::decide(
-        &job,
-        &spec_of(&job).unwrap(),
-        RunRequest::default(),
-        DETAILS_MAX - 1,
-        super::PARTITIONS_SINCE,
-        now,
-    );
+    let full = start::decide(&job, &spec_of(&job).unwrap(), RunRequest::default(), DETAILS_MAX - 1, now);
     assert!(matches!(full, Err(StartError::Full(_))));
 }
 

@@ -8,7 +8,7 @@ use starling_domain::resources::DetailUpdate;
 
 use super::run::{Run, RunStage, StoredRun, next_id, run_name, set_detail};
 use super::scheduler::{ParsedJob, end_run};
-use super::{Job, PARTITIONS_SINCE, Write};
+use super::{Job, Write};
 
 /// Whether somebody still waits for the output of a run whose job or input has changed.
 pub(super) fn is_needed(parsed: &ParsedJob, job: &Job, stored: &StoredRun) -> bool {
@@ -23,9 +23,7 @@ pub(super) fn is_needed(parsed: &ParsedJob, job: &Job, stored: &StoredRun) -> bo
     let was_retried = run.is_stale;
     let is_for_specific_time = run.is_dated;
     let is_awaited = was_retried || is_for_specific_time || !run.run_id.is_empty();
-    // Replacing runs came with the same feature level of the cluster as partitioned output.
-    let cluster_can_replace_runs = parsed.level >= PARTITIONS_SINCE;
-    if !cluster_can_replace_runs || parsed.resource.is_terminating || !is_awaited {
+    if parsed.resource.is_terminating || !is_awaited {
         return false;
     }
     if replaces {

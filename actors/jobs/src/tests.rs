@@ -91,8 +91,7 @@ impl Log {
 
     /// Runs one round of the leader.
     fn look(&mut self) -> usize {
-        let declared =
-            ParsedJob::new(&self.job, Some(job(&self.spec)), self.version.clone(), super::PARTITIONS_SINCE);
+        let declared = ParsedJob::new(&self.job, Some(job(&self.spec)), self.version.clone());
         let workers: Vec<WorkerNode> = self.workers.values().cloned().collect();
         let updates = next_steps(&[declared], &workers, self.now());
         self.take(updates)
@@ -264,7 +263,7 @@ fn a_stream_keeps_nothing_of_a_removed_node() {
     while log.look() > 0 {}
     let id = runs_of(&log.job).remove(0).id;
     assert_eq!(log.held(&id), [(1, 1), (2, 2)]);
-    let declared = ParsedJob::new(&log.job, Some(job(spec)), log.version.clone(), super::PARTITIONS_SINCE);
+    let declared = ParsedJob::new(&log.job, Some(job(spec)), log.version.clone());
     log.take(removed_consumers(&declared, |node| node == 1));
     assert_eq!(log.held(&id), [(1, 1)]);
 }
@@ -388,9 +387,7 @@ fn a_free_node_goes_to_the_job_whose_last_run_ended_longest_ago() {
         log.start("b");
     }
 
-    let parsed = logs
-        .each_ref()
-        .map(|log| ParsedJob::new(&log.job, Some(job(SPEC)), log.version.clone(), super::PARTITIONS_SINCE));
+    let parsed = logs.each_ref().map(|log| ParsedJob::new(&log.job, Some(job(SPEC)), log.version.clone()));
     let updates = next_steps(&parsed, &Vec::from_iter(logs[0].workers.values().cloned()), logs[0].now());
     assert_eq!(Vec::from_iter(updates.iter().map(|update| update.key.name.as_str())), ["other"]);
 }

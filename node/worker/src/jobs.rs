@@ -107,7 +107,7 @@ struct BatchJob {
 }
 
 impl BatchJob {
-    /// A plan without a `target` may be shared with nodes of an earlier release, so the output is written their way.
+    /// A plan without a `target` may belong to a run that an earlier release has begun, so the output is written its way.
     async fn new(request: &WorkerRequest, plan: Option<&Plan>) -> Result<Self, Failure> {
         let job = job_of(request)?;
         let target = match plan.and_then(|plan| plan.target.clone()) {
@@ -115,17 +115,10 @@ impl BatchJob {
             None => {
                 let target = target_of(&job.to, job.format, job.write)?;
                 let target = target.partitioned_by(job.partition_by.clone().unwrap_or_default())?;
-                let target = if plan.is_some() || request.has_older_nodes {
-                    target.with_older_nodes()
-                } else {
-                    target
-                };
+                let target = if plan.is_some() { target.with_older_nodes() } else { target };
                 target.resolve(job.keep.as_deref().unwrap_or_default()).await?
             }
         };
-
-        // `has_output_types` means that all nodes support planned column types, and bad rows with a partition column.
-        let target = if request.has_output_types { target } else { target.with_plain_bad_rows() };
 
         let pairs = job.csv.pairs();
         let csv = CsvFormatOptions::new(pairs.iter().map(|(key, value)| (*key, value.as_str())));
@@ -175,13 +168,12 @@ impl BatchJob {
     /// Builds the result of planning. `fed` describes which columns feed which inputs.
     fn planned(
         &self,
-        request: &WorkerRequest,
         mut plan: Plan,
         fed: String,
         types: Option<OutputTypes>,
         warnings: &[Reason],
     ) -> Result<TaskOutput, Failure> {
-        plan.target = if request.has_older_nodes { None } else { self.target.to_plan(types) };
+        plan.target = self.target.to_plan(types);
         let parts = plan.parts() as u32;
         let rows = plan.rows();
         let has_target = plan.target.is_some();
@@ -428,7 +420,7 @@ async fn plan_run(
                 selection.from = vec![address];
                 selection.query = None;
             }
-            None => return batch.planned(request, Plan::from_database(), String::new(), None, &[]),
+            None => return batch.planned(Plan::from_database(), String::new(), None, &[]),
         }
     }
 
@@ -437,10 +429,8 @@ async fn plan_run(
         return Ok(TaskOutput::NothingNew);
     };
 
-    if request.has_output_types {
-        // Takes the columns of a Delta table from its schema, and not only from its files.
-        planner.follow_table();
-    }
+    // Takes the columns of a Delta table from its schema, and not only from its files.
+    planner.follow_table();
 
     // Mistakes in the mapping show here already, because all parts have the columns of the plan.
     let discarded = Arc::new(Quarantine::new(None, u64::MAX));
@@ -449,15 +439,11 @@ async fn plan_run(
     let fed = scorer.mapping.describe_without_values(pipeline.model.inputs(), &pipeline.options);
     batch.target.fit_to(planner.open(&selection).await?, &scorer.mapping.kept).await?;
 
-    let (types, mut warnings) = if request.has_output_types {
-        let mut choice = batch.choose_types(&source, &scorer.mapping.kept).await?;
-        if choice.needs_verification() {
-            choice.verify(source, heartbeat()).await?;
-        }
-        choice.finish()
-    } else {
-        Default::default()
-    };
+    let mut choice = batch.choose_types(&source, &scorer.mapping.kept).await?;
+    if choice.needs_verification() {
+        choice.verify(source, heartbeat()).await?;
+    }
+    let (types, mut warnings) = choice.finish();
 
     if earlier_files.is_incomplete {
         warnings.insert(0, "the folders of other dates cannot be listed, so `onlyNew` may score their files again; allow listing them".into());
@@ -496,13 +482,7 @@ async fn plan_run(
         return Ok(TaskOutput::NothingNew);
     }
 
-    batch.planned(
-        request,
-        plan,
-        fed,
-        request.has_output_types.then(|| Arc::unwrap_or_clone(types)),
-        &warnings,
-    )
+    batch.planned(plan, fed, Some(Arc::unwrap_or_clone(types)), &warnings)
 }
 
 /// Returns a function that keeps the node from ending this process as unresponsive.
@@ -592,7 +572,7 @@ async fn score_part(
     let mut warning = String::new();
     let types = match plan.target.as_ref().and_then(|target| target.types.clone()) {
         Some(types) => Arc::new(types),
-        None if plan.reads_database() && request.has_output_types => {
+        None if plan.reads_database() => {
             let (types, warnings) = batch.choose_types(&source, &mapping.kept).await?.finish();
             warning = batch.stored_warning(&warnings);
             types

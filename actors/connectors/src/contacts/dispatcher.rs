@@ -15,7 +15,7 @@ use starling_serving::node_reports::NodeReports;
 use uuid::Uuid;
 
 use super::cluster_link::ClusterLink;
-use super::contact_status::{self, ContactFacts, ContactState, ContactStatus};
+use super::contact_status::{self, ContactFacts};
 use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::message::{self, Message};
 use super::post::Webhooks;
@@ -118,26 +118,8 @@ impl NotificationDispatcher {
             // The update changes nothing if another result was recorded in between. Only that case is retried.
             let has_conflict = written == Some(false);
             if !has_conflict {
-                return self.write_follower_status(&recipient.key).await;
+                return;
             }
-        }
-    }
-
-    /// Writes the contact's status if this node is a follower. A leader of the previous release does not read details,
-    /// so it would not update the status.
-    async fn write_follower_status(&self, key: &ResourceKey) {
-        if self.consensus.status().is_leader {
-            return;
-        }
-        let Ok(applied) = self.consensus.linearize(READ_TIMEOUT).await else { return };
-        // Only the leader can determine when the secret is no longer missing.
-        let misses_secret = |contact: &Resource| {
-            ContactStatus::new(contact).is_some_and(|status| status.state == ContactState::SecretMissing)
-        };
-        let contact = applied.state.resources.get(key).filter(|contact| !misses_secret(contact));
-        let facts = ContactFacts { now: now(), ..ContactFacts::default() };
-        for command in set_statuses(&contact_status::changes(contact.into_iter(), &facts)) {
-            propose(&self.consensus, command).await;
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_domain::members::{NODE_ID_OFFSET, REMOVED_MAX};
-use starling_domain::rollouts::{FeedbackDelta, RewardSum, RewardTotals, SUCCESSORS_SINCE};
+use starling_domain::rollouts::{FeedbackDelta, RewardSum, RewardTotals};
 use starling_domain::{
     Command, Event, EventClass, LogIndex, NodeId, Principal, Rejection, RequestId, RolloutCommand,
     RolloutEvent, State,
@@ -139,11 +139,7 @@ impl ReplicatedLog for ConsensusLog {
 
     async fn propose(&self, sealed: &SealedDelta, timeout: Duration) -> Result<(), DeltaError> {
         let node = self.consensus.node_id();
-        let mut delta = delta_of(node, sealed).map_err(DeltaError::Never)?;
-        if self.consensus.applied().state.cluster.feature_level < SUCCESSORS_SINCE {
-            // `credits` lists the rewarded decisions for a successor, and older nodes cannot read it.
-            delta.credits.clear();
-        }
+        let delta = delta_of(node, sealed).map_err(DeltaError::Never)?;
         let command = Command::Rollout(RolloutCommand::RecordFeedback(delta));
         let request_id = request_id(node, sealed.number);
         match self.consensus.propose(&Principal::node(node), request_id, command, timeout).await {

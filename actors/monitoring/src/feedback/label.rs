@@ -2,16 +2,14 @@
 //! arrives too late. A [`Label`] is only stored in the inference log, so it is accepted at any time. A [`Decision`] is
 //! a prediction id.
 
+use starling_domain::NodeId;
 use starling_domain::decision::Decision;
-use starling_domain::{FeatureLevel, NodeId};
 use starling_proto::feedback::{FeedbackItem, LabelTarget};
 use starling_serving::served_lists::fingerprint;
 
 use super::item::{Disposition, Feedback, Receipt, RewardInput};
 use super::wire::{from_wire, reward_from_wire};
 
-/// The feature level that introduced [`Label`]. Older nodes would neither store such labels nor erase them.
-pub const LABELS_SINCE: FeatureLevel = FeatureLevel::new(14);
 /// The node in the id of a prediction that a batch job has made. No real node has this id.
 pub const BATCH_NODE: NodeId = NodeId::new(0);
 /// The maximum length of a request id. The `forget` command, which erases data, sends thousands of ids in one message.

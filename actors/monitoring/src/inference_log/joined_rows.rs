@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use starling_domain::FeatureLevel;
 use starling_domain::models::DataType;
 use starling_engine::tensor::respond::MLFLOW_BINARY_PARAMETER;
 use starling_proto::peer::RunNotes;
@@ -17,8 +16,6 @@ use starling_tensors::bytes_elements;
 use super::entry::{Hasher, Redactor, entry, without_values};
 use super::resolved_rules::{ResolvedRules, RulesCache};
 
-/// The feature level for joined entries. An older node would skip them in a journal file that a peer forwards to it.
-pub(super) const JOINED_SINCE: FeatureLevel = FeatureLevel::new(17);
 /// Keeps an entry far below the largest record of the journal.
 const JOINED_BYTES_MAX: u64 = 4 << 20;
 

@@ -9,7 +9,6 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -17,7 +16,6 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use prometheus::{IntCounter, IntCounterVec, Registry};
 use prost::Message;
-use starling_domain::FeatureLevel;
 use starling_proto::record::Entry;
 use starling_proto::record::entry::Entry as OneOf;
 use starling_raft::artifacts::check_space;
@@ -25,8 +23,8 @@ use starling_raft::atomic_file;
 use starling_raft::frames::{self, RECORD_BYTES_MAX};
 use tokio::sync::oneshot;
 
-use super::entry::{Hasher, entry};
-use super::joined_rows::{self, JOINED_SINCE};
+use super::entry::Hasher;
+use super::joined_rows;
 use super::omissions::Omissions;
 use super::resolved_rules::RulesCache;
 use starling_serving::inference_log::{CaptureEntry, CaptureSink};
@@ -60,8 +58,6 @@ pub(super) struct Journal {
     entry_queued: Condvar,
     folder: PathBuf,
     hasher: Mutex<Hasher>,
-    /// Whether all nodes can read entries that join the predictions of several requests.
-    may_join: AtomicBool,
     dropped: IntCounterVec,
     recorded: IntCounter,
     /// Counts the fields of ranked requests that could not be logged.
@@ -139,7 +135,6 @@ impl Journal {
             entry_queued: Condvar::new(),
             folder,
             hasher: Mutex::new(hasher),
-            may_join: AtomicBool::new(false),
             dropped,
             recorded,
             omissions: Omissions::register(registry).map_err(io::Error::other)?,
@@ -154,10 +149,6 @@ impl Journal {
 
     pub(super) fn set_hasher(&self, hasher: Hasher) {
         *self.hasher.lock() = hasher;
-    }
-
-    pub(super) fn set_feature_level(&self, level: FeatureLevel) {
-        self.may_join.store(level >= JOINED_SINCE, Ordering::Relaxed);
     }
 
     /// Returns once the entries are on disk. An error is the reason why some may not be.
@@ -389,19 +380,12 @@ impl Writer {
     /// Encodes the queued items for one write. Entries that are too large are dropped, and their callers get an error.
     fn encode(&self, queued: Vec<(Queued, Option<Ack>)>, rules: &mut RulesCache) -> Encoded {
         let hasher = self.journal.hasher.lock().clone();
-        let may_join = self.journal.may_join.load(Ordering::Relaxed);
         let mut encoded = Encoded::default();
         let mut to_join = Vec::new();
         let mut queued = queued.into_iter().peekable();
         while let Some((item, waiter)) = queued.next() {
             encoded.needs_sync |= waiter.is_some() && !matches!(item, Queued::Group(_));
-            let mut entries_of = |all: Vec<CaptureEntry>| {
-                if may_join {
-                    joined_rows::entries(all, &hasher, rules).collect()
-                } else {
-                    all.into_iter().map(|item| (entry(item, &hasher, rules), 1)).collect()
-                }
-            };
+            let mut entries_of = |all: Vec<CaptureEntry>| joined_rows::entries(all, &hasher, rules).collect();
 
             let entries: Vec<(Entry, u64)> = match item {
                 Queued::Built(entries) => entries.into_iter().map(|entry| (entry, 1)).collect(),

@@ -14,7 +14,7 @@ use starling_serving::inference_log::InferenceLogger;
 
 use super::entry::{Hasher, unix_micros};
 use crate::feedback::item::{Disposition, Feedback, Receipt, RewardInput};
-use crate::feedback::label::{LABELS_SINCE, Label, ParsedFeedback, RequestRef};
+use crate::feedback::label::{Label, ParsedFeedback, RequestRef};
 
 /// The entries for the items of one request. Rewards wait here until their verdicts are known.
 #[derive(Debug, Default)]
@@ -122,7 +122,7 @@ impl Models<'_> {
         // A reward entry stores only one time, so a correction with the same `observed_at` could not be recognised as
         // the newer value. Such feedback is therefore also logged as a label, which stores its time of arrival too.
         let observed_unix_micros = feedback.observed_unix_micros;
-        if observed_unix_micros.is_some() && feedback.metric.is_none() && self.supports_labels() {
+        if observed_unix_micros.is_some() && feedback.metric.is_none() {
             let reward_input =
                 if feedback.retract { RewardInput::Nothing } else { feedback.reward_input.clone() };
             let request = RequestRef::Decision(feedback.decision);
@@ -153,11 +153,6 @@ impl Models<'_> {
             };
         };
 
-        if !self.supports_labels() {
-            let reason =
-                "labels for a row or a request id, and `label_only`, need all nodes to run this release";
-            return Receipt::with_reason(Disposition::Invalid, reason);
-        }
         if label.item.is_some() && Ranking::from_model(self.state, model).is_none() {
             return Receipt::with_reason(
                 Disposition::Invalid,
@@ -208,10 +203,6 @@ impl Models<'_> {
             label: name,
             retracted: label.reward_input == RewardInput::Nothing,
         })
-    }
-
-    fn supports_labels(&self) -> bool {
-        self.state.cluster.feature_level >= LABELS_SINCE
     }
 }
 

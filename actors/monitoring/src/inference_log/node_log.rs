@@ -303,7 +303,6 @@ async fn follow_captures(record: Arc<InferenceLogInner>) {
         if let Some(hasher) = Hasher::new(&hash_key(consensus)) {
             journal.set_hasher(hasher);
         }
-        journal.set_feature_level(state.cluster.feature_level);
         let rules = captures(&state)
             .filter_map(|(model, capture)| Some((state.models.get(&model)?.id, Arc::new(capture.rules()))));
         inference.inference_logger().set_rules(rules.collect::<HashMap<_, _>>());
@@ -312,7 +311,6 @@ async fn follow_captures(record: Arc<InferenceLogInner>) {
             let id = |state: &State, name: &str| state.models.get(name).map(|model| model.id);
             let mut changed = applied.state.models.changed_since(&state.models);
             !applied.state.resources.is_same(&state.resources)
-                || applied.state.cluster.feature_level != state.cluster.feature_level
                 || changed.any(|name| id(&applied.state, name.as_str()) != id(&state, name.as_str()))
         };
         if applied.wait_for(has_changed).await.is_err() {

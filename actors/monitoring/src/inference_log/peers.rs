@@ -41,7 +41,6 @@ const ERASE_TIMEOUT: Duration = Duration::from_mins(5);
 const DECISIONS_AT_ONCE: usize = 10_000;
 /// The value of `copy_of` that requests this node's own tables. Any other value is the id of a copied node.
 const OWN_TABLES: u64 = 0;
-const OLDER_RELEASE: &str = "it runs an older release; upgrade it";
 
 /// The peer service `PeerRecord`. It is passed to `ClusterNode::start` before there is an inference log, and answers
 /// UNAVAILABLE until then.
@@ -243,8 +242,6 @@ pub(super) async fn list_copies(peers: &Peers, node: NodeId) -> Result<Stamps, S
         .map_err(|_| format!("no answer within {LIST_COPIES_TIMEOUT:?}"))?
     {
         Ok(response) => Ok(stamps_from_wire(&response.into_inner().copies)),
-        // An older release does not pass its copies on to other nodes, so it has none to offer.
-        Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Stamps::new()),
         Err(status) => Err(status.message().to_owned()),
     }
 }
@@ -264,11 +261,8 @@ pub(super) async fn find(
         while let Some(part) = parts.message().await? {
             found.is_recorded |= part.is_recorded;
             found.missing.extend(part.missing);
-            // An older release leaves this field empty. The error then becomes the advice to upgrade, below.
             let requests = serde_json::from_slice::<Vec<(String, MatchedRequest)>>(&part.requests);
-            found.requests.extend(
-                requests.map_err(|_| Status::unimplemented("it cannot distinguish the rows of a request"))?,
-            );
+            found.requests.extend(requests.map_err(|error| Status::internal(error.to_string()))?);
         }
         Ok::<_, Status>(found)
     };
@@ -279,7 +273,6 @@ pub(super) async fn find(
         response.map_err(|_| InferenceLogError::Failed(format!("no answer within {ERASE_TIMEOUT:?}")))?;
     response.map_err(|status: Status| match status.code() {
         tonic::Code::InvalidArgument => InferenceLogError::Mistake(status.message().to_owned()),
-        tonic::Code::Unimplemented => InferenceLogError::Failed(OLDER_RELEASE.to_owned()),
         _ => InferenceLogError::Failed(status.message().to_owned()),
     })
 }
@@ -310,7 +303,6 @@ async fn await_erasure<T>(
     let response = while_healthy(peers, node, Box::pin(tokio::time::timeout(ERASE_TIMEOUT, call))).await?;
     match response.map_err(|_| format!("no answer within {ERASE_TIMEOUT:?}"))? {
         Ok(response) => Ok(response.into_inner()),
-        Err(status) if status.code() == tonic::Code::Unimplemented => Err(OLDER_RELEASE.to_owned()),
         Err(status) => Err(status.message().to_owned()),
     }
 }

@@ -18,10 +18,8 @@ use starling_domain::rollouts::commands::StepHeader;
 use starling_domain::rollouts::quality::QualityOutcome;
 use starling_domain::rollouts::spec::{Arm, OnFailure, Strategy};
 use starling_domain::rollouts::stages::Stage;
-use starling_domain::rollouts::{EVIDENCE_MAX, Measure, RolloutOutcome, RolloutPhase, SECOND_FORMAT_SINCE};
-use starling_domain::{
-    FeatureLevel, LogIndex, LogTime, Model, NodeId, Ordinal, Rollout, RolloutCommand, State,
-};
+use starling_domain::rollouts::{EVIDENCE_MAX, Measure, RolloutOutcome, RolloutPhase};
+use starling_domain::{LogIndex, LogTime, Model, NodeId, Ordinal, Rollout, RolloutCommand, State};
 use starling_serving::placement::availability::Availability;
 
 use super::bandit_analysis::BanditAnalysis;
@@ -39,8 +37,6 @@ pub struct PlanInput<'a> {
     pub measures: &'a Measures,
     /// The time by the clock of the Raft log (log time).
     pub now: LogTime,
-    /// The feature level that every member supports.
-    pub feature_level: FeatureLevel,
     /// Versions that no live node has had loaded for a while, although some live node has the stable one.
     pub gone: &'a LostVersions,
     pub absent: &'a AbsentVersions,
@@ -255,7 +251,7 @@ fn roll_back_versions(
     let is_remaining_candidate =
         |arm: &Arm| arm.version != rollout.stable() && !versions.contains(&arm.version);
     let step = input.step(reason.clone(), evidence);
-    if input.feature_level < SECOND_FORMAT_SINCE || !rollout.arms_taking_part().any(is_remaining_candidate) {
+    if !rollout.arms_taking_part().any(is_remaining_candidate) {
         let what = format!("{} gets everything back: {reason}", input.label(rollout.stable()));
         return StepDecision::with_command(RolloutCommand::RollBack { step }, what);
     }
@@ -324,13 +320,6 @@ impl PlanInput<'_> {
 
     fn step(&self, reason: String, mut evidence: Vec<Measure>) -> StepHeader {
         evidence.truncate(EVIDENCE_MAX);
-        // Members that run an older release do not know these fields.
-        if self.feature_level < SECOND_FORMAT_SINCE {
-            evidence.iter_mut().for_each(|measure| {
-                measure.threshold = None;
-                measure.alpha = None;
-            });
-        }
         StepHeader {
             name: self.rollout.name.clone(),
             expected_revision: self.rollout.revision,

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use starling_domain::rollouts::quality::VERDICT_REASONS_SINCE;
 use starling_domain::{LogIndex, Rollout, RolloutCommand};
 use starling_proto::admin::{QualityRequest, QualityResponse};
 use starling_raft::test_speedup;
@@ -74,11 +73,7 @@ async fn measure(
             Err(error) => Err(QualityProgress::blocked(0, error)),
         };
         match concluded {
-            Ok(mut verdict) => {
-                let level = controller.consensus.applied().state.cluster.feature_level;
-                if level < VERDICT_REASONS_SINCE {
-                    verdict.reason = None;
-                }
+            Ok(verdict) => {
                 let name = rollout.name.clone();
                 let run = rollout.started_at;
                 controller.propose(RolloutCommand::RecordVerdict { name, run, verdict }).await;

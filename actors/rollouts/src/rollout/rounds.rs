@@ -77,7 +77,6 @@ impl RoundInput<'_> {
             model,
             measures: &measures,
             now: self.now,
-            feature_level: self.state.cluster.feature_level,
             gone: &gone,
             absent: &(self.absent)(model),
             unreported: self.unreported,

@@ -255,7 +255,6 @@ impl World {
             model,
             measures,
             now: LogTime::from_micros(self.now_micros),
-            feature_level: self.cluster.state.cluster.feature_level,
             gone: &self.gone,
             absent: &self.absent,
             unreported: &self.unreported,

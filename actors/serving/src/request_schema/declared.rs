@@ -114,10 +114,9 @@ pub fn spec(state: &State, kind: &str, name: &str) -> Option<Value> {
     document.get_mut("spec").map(Value::take)
 }
 
-/// Whether, since `older`, the feature level changed or a document that declares fields was added, edited or deleted.
+/// Whether, since `older`, a document that declares fields was added, edited or deleted.
 pub(crate) fn have_changed(state: &State, older: &State) -> bool {
-    state.cluster.feature_level != older.cluster.feature_level
-        || !state.resources.is_same(&older.resources) && !revisions(state).eq(revisions(older))
+    !state.resources.is_same(&older.resources) && !revisions(state).eq(revisions(older))
 }
 
 fn revisions(state: &State) -> impl Iterator<Item = u64> {

@@ -344,7 +344,7 @@ impl DatabaseAddress {
             }
         }
 
-        let selected = if has_column(PARTITION) || table_schema.is_none() && !target.has_plain_bad_rows() {
+        let selected = if has_column(PARTITION) || table_schema.is_none() {
             format!("*, CAST({} AS TEXT) AS {column}", literal(&segments.join("/")))
         } else {
             "*".to_owned()

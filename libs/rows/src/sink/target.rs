@@ -57,8 +57,6 @@ pub(super) struct ResolvedTarget {
     pub is_resolved: bool,
     /// Whether a node of an earlier release may write a chunk or commit them.
     pub is_shared_with_older_nodes: bool,
-    /// Whether a later run may be committed by an older node, which does not record the partition of bad rows.
-    pub has_plain_bad_rows: bool,
     /// The partition that the run writes. For Parquet files, it has the columns that appear only in folder names.
     pub partition: Partition,
     pub warning: Option<String>,
@@ -154,16 +152,6 @@ impl SinkTarget {
     pub fn with_older_nodes(mut self) -> Self {
         self.placement.is_shared_with_older_nodes = true;
         self
-    }
-
-    /// Creates a database's table of bad rows without the column `partition`, which older nodes would not fill.
-    pub fn with_plain_bad_rows(mut self) -> Self {
-        self.placement.has_plain_bad_rows = true;
-        self
-    }
-
-    pub(crate) fn has_plain_bad_rows(&self) -> bool {
-        self.placement.has_plain_bad_rows
     }
 
     /// Known once the target is resolved.

@@ -18,8 +18,6 @@ pub struct SnippetTarget<'a> {
     /// The version's label; `None` leaves the choice to the traffic split.
     pub version: Option<&'a str>,
     pub needs_token: bool,
-    /// False for a node of a release without `:predict`.
-    pub takes_rows: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -42,7 +40,7 @@ enum Language {
 impl Snippets {
     pub fn new(example: &Example<'_>, target: &SnippetTarget<'_>) -> Self {
         let notes: Vec<String> = example.key_note().into_iter().chain(target.notes()).collect();
-        if example.has_files() && target.takes_rows {
+        if example.has_files() {
             let snippets = if example.fields().count() == 1 && example.size() == 1 {
                 Self::with_upload(target)
             } else {
@@ -51,7 +49,7 @@ impl Snippets {
             return Self { notes: [snippets.notes, notes].concat(), ..snippets };
         }
         let is_small = example.size() <= INLINE_BYTES_MAX as i64 / 2;
-        let row = (is_small && target.takes_rows).then(|| example.row()).flatten();
+        let row = is_small.then(|| example.row()).flatten();
         let is_row = row.is_some();
         let (url, body) = match row {
             Some(row) => (target.url("v1", ":predict"), row),
@@ -94,7 +92,7 @@ impl Snippets {
             None => (format!("model {model}"), String::new()),
         };
         let describe = format!("starling describe {described} --example");
-        let is_row = example.has_files() && target.takes_rows;
+        let is_row = example.has_files();
         if !example.fits_protocol_json() && !is_row {
             let command = format!("{describe} | starling predict {model} --input -{version_flag}");
             return Self { commands: vec![command], ..Self::default() };

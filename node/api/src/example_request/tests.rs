@@ -3,13 +3,8 @@ use starling_proto::admin::request_schema_response::{Field, Matrix, TensorType};
 
 use super::*;
 
-const TARGET: SnippetTarget<'static> = SnippetTarget {
-    origin: "http://10.0.0.1:8000",
-    model: "digits",
-    version: None,
-    needs_token: false,
-    takes_rows: true,
-};
+const TARGET: SnippetTarget<'static> =
+    SnippetTarget { origin: "http://10.0.0.1:8000", model: "digits", version: None, needs_token: false };
 
 fn typed(name: &str, datatype: &str, shape: &[i64]) -> Option<TensorType> {
     Some(TensorType { name: name.to_owned(), datatype: datatype.to_owned(), shape: shape.to_vec() })
@@ -75,18 +70,7 @@ fn a_sampled_matrix_is_rendered_by_name_without_its_looked_up_columns() {
 }
 
 #[test]
-fn older_nodes_get_tensors_and_large_requests_come_from_a_file() {
-    let old = SnippetTarget { takes_rows: false, ..TARGET };
-    assert_eq!(
-        commands(required("x", "FP32", &[-1, 2]), &old),
-        [
-            r#"curl http://10.0.0.1:8000/v2/models/digits/infer -d '{"inputs": [{"data": [1.0, 1.0], "datatype": "FP32", "name": "x", "shape": [1, 2]}]}'"#
-        ]
-    );
-    assert_eq!(
-        commands(required("x", "FP16", &[-1, 2]), &SnippetTarget { version: Some("v1"), ..old }),
-        ["starling describe version digits v1 --example | starling predict digits --input - --version v1"]
-    );
+fn large_requests_come_from_a_file() {
     assert_eq!(
         commands(required("image", "FP32", &[-1, 3, 224, 224]), &TARGET),
         [

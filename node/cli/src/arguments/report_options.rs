@@ -111,11 +111,6 @@ impl ReportPeriods {
     }
 }
 
-/// The error for an option that the node has ignored.
-pub fn too_old(flag: &str) -> CliError {
-    CliError::No(format!("this node is too old for {flag}; upgrade the cluster first"))
-}
-
 /// Cells are escaped, so that a spreadsheet does not read them as formulas.
 pub fn print_csv(columns: &[&str], rows: &[Vec<String>]) -> Result<(), CliError> {
     let failed =

@@ -154,8 +154,6 @@ pub(super) async fn gather(
 pub(super) async fn for_model(api: &AdminApi, model: &Model, version: Option<&Version>) -> LogData {
     let request = LogsRequest {
         lines: LINES_MAX,
-        // Older nodes know only `about`.
-        about: model.name.clone(),
         model: model.name.clone(),
         level: "warn".to_owned(),
         all_nodes: true,

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use starling_domain::handover::HANDOVER_SINCE;
-use starling_domain::{Command, CopyStamp, FeatureLevel, MemberCommand, NodeId, Principal, RequestId, State};
+use starling_domain::{Command, CopyStamp, MemberCommand, NodeId, Principal, RequestId, State};
 use starling_proto::peer::TakeOverRequest;
 use starling_raft::consensus::ProposeError;
 use starling_raft::membership::is_non_voting;
@@ -27,9 +27,6 @@ use crate::inference_log::node_log::{InferenceLog, InferenceLogError, InferenceL
 use crate::inference_log::table_choice::TableChoice;
 use crate::inference_log::{journal, peers};
 
-/// From this level on, a node refuses a copy in advance if it lacks the disk space. A node of an earlier release copies
-/// until its disk is full, and only then refuses.
-const EARLY_REFUSAL_SINCE: FeatureLevel = FeatureLevel::new(19);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
@@ -177,14 +174,6 @@ impl InferenceLogInner {
         let mut refusals = Vec::new();
         let leaving = me;
         for to in staying(&state, &health, me, leaving) {
-            let cannot_refuse_early =
-                state.members.get(to).is_none_or(|member| member.max_feature_level < EARLY_REFUSAL_SINCE);
-
-            // Another node has found the copy too large, so it might fill the disk of a node that cannot refuse early.
-            if cannot_refuse_early && !refusals.is_empty() {
-                continue;
-            }
-
             let text = |reason: &str| format!("node {to} has not copied the inference log: {reason}");
             let failed = |reason: String| HandoverError::Failed(text(&reason));
             let mut client = client(&self.peers, to).map_err(failed)?;

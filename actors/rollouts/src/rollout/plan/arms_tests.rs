@@ -5,7 +5,7 @@ use starling_domain::rollouts::spec::{
     Correction, Experiment, Guardrail, MaxDrop, Micro, Millis, RolloutSpec, Strategy,
 };
 use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
-use starling_domain::{FeatureLevel, LogTime, RolloutCommand, VersionRef};
+use starling_domain::{LogTime, RolloutCommand, VersionRef};
 
 use super::super::testing::{
     CANDIDATE, STABLE, THIRD, World, bandit, conversions, experiment, max_error_rate, ppm, spec,
@@ -276,18 +276,6 @@ fn an_arm_that_nobody_can_serve_is_taken_out_as_well() {
         assert!(plan.next.what.ends_with("no live node has v3 loaded any more"), "{}", plan.next.what);
         assert_eq!((ending(&world), weight(&world, THIRD)), (None, 0));
         assert_eq!(world.step().command, None, "once");
-    }
-}
-
-#[test]
-fn while_a_cluster_is_being_updated_one_bad_arm_takes_everything_back() {
-    for plan in three_arms() {
-        let mut world = World::start(plan);
-        world.cluster.state.cluster.feature_level = FeatureLevel::new(4);
-        world.requests(THIRD, 100, 50, Duration::from_millis(1));
-        world.step();
-        assert_eq!(ending(&world), Some(RolloutOutcome::RolledBack));
-        assert_eq!(world.rollout().evidence[0].threshold, None);
     }
 }
 

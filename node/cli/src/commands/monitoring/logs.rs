@@ -51,8 +51,7 @@ pub async fn run(server: &str, args: LogsArgs) -> Result<(), CliError> {
     let since = since.and_then(|since| since.duration_since(SystemTime::UNIX_EPOCH).ok());
     let request = LogsRequest {
         lines: args.lines,
-        // Older nodes do not know the field `model`, and filter by `about` instead.
-        about: args.model.clone(),
+        about: String::new(),
         since_unix_us: since.map_or(0, starling_timing::as_micros),
         follow: args.follow,
         node_id: 0,

@@ -29,7 +29,7 @@ pub(super) async fn steer(
     caller: Caller,
     request: SteerJobRequest,
 ) -> Result<SteerJobResponse, Status> {
-    let decide = |job: &Resource, state: &State| {
+    let decide = |job: &Resource, _: &State| {
         let runs = runs_of(job);
         let refused = |reason: &str| Status::failed_precondition(format!("{} {reason}", job.key));
         let (run, details) = match request.action() {
@@ -49,10 +49,10 @@ pub(super) async fn steer(
             }
             Action::Resume => {
                 let last = start::resumable(job, &runs).map_err(refused)?;
-                (last.id.clone(), start::resume(job, last, state.cluster.feature_level))
+                (last.id.clone(), start::resume(job, last))
             }
         };
-        Ok((run, Some(start::command(details, job, state))))
+        Ok((run, Some(start::command(details, job))))
     };
     let (run, log_index) = change(node, &caller, &request.name, &request.request_id, decide).await?;
 
@@ -69,14 +69,7 @@ pub(super) async fn start(
     let decide = |resource: &Resource, state: &State| {
         let job =
             spec_of::<Job>(resource).ok_or_else(|| Status::unavailable("this node cannot read the job"))?;
-        let start = start::decide(
-            resource,
-            &job,
-            request,
-            state.resources.details(),
-            state.cluster.feature_level,
-            Timestamp::now(),
-        );
+        let start = start::decide(resource, &job, request, state.resources.details(), Timestamp::now());
         let start = start.map_err(|error| match error {
             StartError::Invalid(reason) => Status::invalid_argument(reason),
             StartError::Conflict(reason) => Status::failed_precondition(reason),
@@ -84,7 +77,7 @@ pub(super) async fn start(
         })?;
         let joined = start.updates.is_empty();
         let warning = start.warning.unwrap_or_default();
-        let command = (!joined).then(|| start::command(start.updates, resource, state));
+        let command = (!joined).then(|| start::command(start.updates, resource));
         Ok((StartJobRunResponse { run: start.id, joined, warning }, command))
     };
 

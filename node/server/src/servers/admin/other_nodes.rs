@@ -18,7 +18,7 @@ use starling_proto::peer::{
     MeasureQualityRequest, RecentFieldsRequest, RecentFieldsResponse,
 };
 use starling_raft::peers::PeerChannel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::ResponseStream;
 use super::monitoring::{decisions, logs, quality, request_errors, shadows};
@@ -132,11 +132,7 @@ pub(super) fn client(running: &RunningNode, node_id: NodeId) -> Result<OtherNode
 }
 
 pub(super) fn unresponsive_node(node_id: NodeId, status: &Status) -> SilentNode {
-    let reason = match status.code() {
-        Code::Unimplemented => "it runs an earlier version of Starling",
-        _ => status.message(),
-    };
-    SilentNode { node_id: node_id.get(), why: reason.to_owned() }
+    SilentNode { node_id: node_id.get(), why: status.message().to_owned() }
 }
 
 /// Serves the queries of other nodes. The sending node has already checked the client's token.

@@ -58,13 +58,7 @@ pub(super) async fn gather(api: &AdminApi, model: &Model, view: &PageContext) ->
     let filled: Vec<Tensor> = offered_fields(&schema).filter(is_filled).map(tensor).collect();
 
     let needs_token = ![Principal::local(), Principal::anonymous()].contains(&api.auth.principal);
-    let target = SnippetTarget {
-        origin: &view.origin,
-        model: &model.name,
-        version: None,
-        needs_token,
-        takes_rows: true,
-    };
+    let target = SnippetTarget { origin: &view.origin, model: &model.name, version: None, needs_token };
 
     Trial {
         inputs: offered_fields(&schema).map(tensor).collect(),

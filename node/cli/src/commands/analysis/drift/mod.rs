@@ -21,7 +21,7 @@ use tonic::Code;
 
 use self::reference::TableArgs;
 pub use self::reference::{check_reference, set_reference};
-use crate::arguments::report_options::{PeriodArgs, ReportFormat, ReportPeriods, too_old};
+use crate::arguments::report_options::{PeriodArgs, ReportFormat, ReportPeriods};
 use crate::commands::releases::compare::recorded;
 use crate::interruption::unless_interrupted;
 use crate::{CliError, on_runtime, output};
@@ -126,10 +126,8 @@ async fn with_default_baseline(
     args: &DriftArgs,
     periods: &ReportPeriods,
 ) -> Result<DriftResponse, CliError> {
-    // `Unimplemented` comes from a node that is too old to store references.
-    let lacks_reference = |code: Code| matches!(code, Code::NotFound | Code::Unimplemented);
     match with_reference(server, None, args, periods).await {
-        Err(CliError::Refused(status)) if args.version.is_none() && lacks_reference(status.code()) => {}
+        Err(CliError::Refused(status)) if args.version.is_none() && status.code() == Code::NotFound => {}
         response => return response,
     }
     match with_earlier_period(server, default_lookback(args.last), args, periods).await {
@@ -186,9 +184,6 @@ async fn with_reference(
     };
 
     match admin(server).await?.drift(request).await {
-        Ok(response) if periods.every.is_some() && response.get_ref().periods.is_empty() => {
-            Err(too_old("--every"))
-        }
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::FailedPrecondition => {
             Err(CliError::No(status.message().to_owned()))

@@ -17,7 +17,7 @@ use starling_resources::periods::PeriodLength;
 use starling_resources::signals::{Signal, decimals};
 use starling_statistics::quality::Metric;
 
-use crate::arguments::report_options::{PeriodArgs, ReportFormat, ReportPeriods, too_old};
+use crate::arguments::report_options::{PeriodArgs, ReportFormat, ReportPeriods};
 use crate::{CliError, output};
 
 /// The metrics that the tables of periods and segments show without `--metric` or `-o wide`.
@@ -82,15 +82,6 @@ pub async fn run(server: &str, args: QualityArgs) -> Result<(), CliError> {
     request.set_timeout(timeout);
     let response = admin(server).await?.quality(request).await?.into_inner();
 
-    // An older node silently ignores options that it does not know, so check that the response reflects them.
-    if periods.until_us.is_some_and(|until| response.until_unix_us > until) {
-        return Err(too_old("--until"));
-    }
-    let wants_calendar_periods = calendar != 0;
-    let has_results = !response.versions.is_empty() || response.comparison.is_some();
-    if wants_calendar_periods && has_results && response.periods.is_empty() {
-        return Err(too_old("calendar periods"));
-    }
     if let Some(unknown) = metric.iter().find(|name| find_metric(&response, name).is_none()) {
         let known = Vec::from_iter(named_metrics(&response).map(|(name, _)| name)).join(", ");
         return Err(CliError::Local(format!(

@@ -91,7 +91,6 @@ pub async fn record(
     route: &Weights,
     before: Option<&Model>,
 ) -> Result<(), CliError> {
-    // Nodes of older releases do not store a declared route, so there is nothing to update if it is `None`.
     let declares_other_route = |model: &Model| {
         model.declared_route.as_ref().is_some_and(|declared| !is_same(route, &declared.weights, model))
     };

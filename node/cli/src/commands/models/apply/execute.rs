@@ -48,7 +48,7 @@ pub async fn execute(
                 let nodes = client.list_nodes(ListRequest::default()).await?.into_inner().nodes.len();
                 output::print_done(&format!("model {name}: {}", placement(*replicas, nodes)))?;
                 if let Some(idle_millis) = idle_millis {
-                    confirm_idle_time(client, name, *idle_millis).await?;
+                    output::print_done(&format!("model {name}: {}", idle_time(*idle_millis)))?;
                 }
             }
             ApplyStep::SetFence(fence) => {
@@ -162,24 +162,11 @@ async fn configure_route(
     output::print_done(&format!("model {name}: route has {set} (revision {})", response.log_index))
 }
 
-/// Reads the idle time back, because a node of an older release ignores the field without an error.
-async fn confirm_idle_time(
-    client: &mut AdminClient<Channel>,
-    name: &str,
-    idle_millis: u64,
-) -> Result<(), CliError> {
-    let models = client.list_models(ListRequest { model: name.to_owned(), ..Default::default() }).await?;
-    if models.get_ref().models.iter().any(|model| model.idle_ms != idle_millis) {
-        return Err(CliError::No(format!(
-            "spec.placement.idle of model '{name}' was not applied; upgrade all nodes, and apply it again"
-        )));
+fn idle_time(idle_millis: u64) -> String {
+    match idle_millis {
+        0 => "versions stay loaded".to_owned(),
+        _ => format!("a version is unloaded after {} without requests", from_millis(idle_millis)),
     }
-    output::print_done(&match idle_millis {
-        0 => format!("model {name}: versions stay loaded"),
-        _ => {
-            format!("model {name}: a version is unloaded after {} without requests", from_millis(idle_millis))
-        }
-    })
 }
 
 /// Describes a placement in a cluster of `nodes` nodes.

@@ -20,7 +20,7 @@ pub enum ApplyStep {
     SetPlacement {
         /// Number of nodes that load the model; 0 for every node.
         replicas: u32,
-        /// `None` leaves the idle time as it is, which also works while older nodes are in the cluster.
+        /// `None` leaves the idle time as it is.
         idle_millis: Option<u64>,
     },
     /// Adds or removes the route's fence (atomic traffic switch). This step precedes the weights, which may need

@@ -6,15 +6,12 @@ use starling_proto::admin::{
     ModelSampleRequest, ModelSampleResponse, RequestSchemaRequest, RequestSchemaResponse, Tensor, Version,
 };
 use starling_serving::request_schema::RequestSchema;
-use tonic::Code;
 
 use crate::{CliError, output};
 
 pub struct ExampleSource {
     pub schema: RequestSchema,
     pub sample: ModelSampleResponse,
-    /// False for a node of a release without plain JSON.
-    pub takes_rows: bool,
 }
 
 /// Without `is_pinned`, the fields are those of all versions that the traffic split may choose.
@@ -22,10 +19,10 @@ pub async fn fetch(server: &str, version: &Version, is_pinned: bool) -> Result<E
     let mut client = admin(server).await?;
     let pinned = if is_pinned { version.ordinal.to_string() } else { String::new() };
     let request = RequestSchemaRequest { model: version.model.clone(), version: pinned };
-    let (schema, takes_rows) = match client.request_schema(request).await {
-        Ok(schema) => (schema.into_inner(), true),
+    let schema = match client.request_schema(request).await {
+        Ok(schema) => schema.into_inner(),
         // A version that has failed or is still loading is described by its signature.
-        Err(status) => (from_signature(version), status.code() != Code::Unimplemented),
+        Err(_) => from_signature(version),
     };
     let request = ModelSampleRequest { model: version.model.clone(), ordinal: version.ordinal };
     let sample = client.model_sample(request).await.map(tonic::Response::into_inner);
@@ -34,7 +31,7 @@ pub async fn fetch(server: &str, version: &Version, is_pinned: bool) -> Result<E
         output::note(&format!("the example has made-up values, because no sample could be read: {reason}"));
         ModelSampleResponse::default()
     });
-    Ok(ExampleSource { schema: RequestSchema::from_wire(schema), sample, takes_rows })
+    Ok(ExampleSource { schema: RequestSchema::from_wire(schema), sample })
 }
 
 fn from_signature(version: &Version) -> RequestSchemaResponse {

@@ -132,8 +132,7 @@ async fn usage_sections(
     is_chosen: bool,
     nodes: &[Node],
 ) -> Result<Vec<String>, CliError> {
-    let ExampleSource { schema, sample, takes_rows } =
-        example_request::fetch(server, version, is_chosen).await?;
+    let ExampleSource { schema, sample } = example_request::fetch(server, version, is_chosen).await?;
     let mut lines = section("inputs", input_lines(&schema).into_iter());
     lines.extend(section("looks up", looked_up_lines(&schema)));
     lines.extend(section("outputs", version.outputs.iter().map(|output| output_line(version, output))));
@@ -144,7 +143,6 @@ async fn usage_sections(
         version: is_chosen.then_some(version.label.as_str()),
         needs_token: server.starts_with("https://")
             || UserAuth::new(server).is_ok_and(|auth| auth.token.is_some() && !auth.is_for_any_server),
-        takes_rows,
     };
     let Snippets { commands, python, notes, .. } =
         Snippets::new(&Example::from_response(&schema, sample), &target);

@@ -29,7 +29,6 @@ use crate::{CliError, output};
 pub(super) struct Candidate {
     pub(super) artifact: LocalArtifact,
     pub(super) settings: VersionSettings,
-    /// Has no signature if the node runs an older release.
     pub(super) inspected: InspectVersionResponse,
     /// Descriptions of the settings that the candidate inherits from the live version.
     pub(super) inherited: Vec<String>,
@@ -141,21 +140,6 @@ impl Candidate {
         }
 
         let inspected = builder.inspect(&artifact).await.map_err(|error| inherited_files.add_hint(error))?;
-        let inspected = match inspected {
-            Some(inspected) => inspected,
-            None => {
-                output::note(
-                    "warning: the node runs an older release, so inputs and outputs are checked only after the push",
-                );
-                let is_live = live_files == Some(builder.files_of(&artifact)?);
-                let same_versions = match live {
-                    Some(live) if is_live => vec![live.label.clone()],
-                    _ => Vec::new(),
-                };
-                InspectVersionResponse { same_versions, ..InspectVersionResponse::default() }
-            }
-        };
-
         if !inspected.notice.is_empty() {
             output::note(&format!("warning: {}", inspected.notice));
         }
@@ -310,12 +294,6 @@ impl CandidateBuilder<'_> {
         };
 
         let inspected = match inspect(inherited_files).await {
-            Err(CliError::Refused(status)) if status.code() == Code::Unimplemented => {
-                output::note(
-                    "warning: the node runs an older release, so the positions in the outputs are inherited unchecked",
-                );
-                return Ok(options);
-            }
             // The example rows or the columns may not fit the new file.
             Err(CliError::Refused(status)) if status.code() == Code::InvalidArgument => {
                 inspect(&inherited_files.clone().without_feature_names()).await
@@ -340,21 +318,15 @@ impl CandidateBuilder<'_> {
         compared: &str,
     ) -> Result<InspectVersionResponse, CliError> {
         match self.call(artifact, compared).await {
-            Err(CliError::Refused(status))
-                if matches!(status.code(), Code::InvalidArgument | Code::Unimplemented) =>
-            {
+            Err(CliError::Refused(status)) if status.code() == Code::InvalidArgument => {
                 Ok(InspectVersionResponse::default())
             }
             other => other,
         }
     }
 
-    /// `None` if the node does not know the call.
-    async fn inspect(&self, artifact: &LocalArtifact) -> Result<Option<InspectVersionResponse>, CliError> {
-        match self.call(artifact, NO_COMPARISON).await {
-            Err(CliError::Refused(status)) if status.code() == Code::Unimplemented => Ok(None),
-            other => other.map(Some).map_err(|error| self.copy.name_source(error)),
-        }
+    async fn inspect(&self, artifact: &LocalArtifact) -> Result<InspectVersionResponse, CliError> {
+        self.call(artifact, NO_COMPARISON).await.map_err(|error| self.copy.name_source(error))
     }
 
     /// Sends the artifact to a node for inspection. `compared` is the label of a version to compare it with, or

@@ -319,11 +319,8 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
             lines.extend(unloaded_line(&cluster, &candidate, &live.label));
             output::print_done(&lines.join("\n"))?;
 
-            let mut printed_warnings = String::new();
-            if !candidate.inspected.signature.is_empty() {
-                let label = label_for(args, &cluster, &candidate);
-                printed_warnings = check(server, &rollout_name(model, &label), &plan_for(&label)?, &candidate).await?;
-            }
+            let label = label_for(args, &cluster, &candidate);
+            let printed_warnings = check(server, &rollout_name(model, &label), &plan_for(&label)?, &candidate).await?;
 
             if args.dry_run {
                 return Ok(Started::default());
@@ -368,8 +365,7 @@ async fn release_first(
     }
 }
 
-/// Chooses the candidate's label. Concurrent runs choose the same one, so the second push changes nothing. The label
-/// is empty if the node is too old to suggest one; it then assigns one during the push.
+/// Chooses the candidate's label. Concurrent runs choose the same one, so the second push changes nothing.
 fn label_for(args: &ReleaseArgs, cluster: &ClusterModelState, candidate: &Candidate) -> String {
     let Candidate { artifact, settings, copy, inspected, .. } = candidate;
     let source_label =

@@ -193,7 +193,7 @@ async fn measure(
         let Ok(mut other) = other_nodes::client(running, node_id) else { continue };
         match other.measure_quality(request.clone()).await {
             Ok(response) => return Ok(response.into_inner()),
-            Err(status) if matches!(status.code(), Code::PermissionDenied | Code::Unimplemented) => {}
+            Err(status) if status.code() == Code::PermissionDenied => {}
             Err(status) if status.code() == Code::Unavailable => {
                 let reason = format!(
                     "this node may not read {address}, and node {node_id} failed: {}",
