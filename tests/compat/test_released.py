@@ -15,7 +15,9 @@ from node import ROOT, Node, eventually, listed
 # line said then.
 ARCHIVES = sorted((ROOT / "tests/released").glob("*.tar.xz"))
 # What only the present knows: who has loaded a version, with which packages, and what was counted since the start.
-OF_THE_MOMENT = {"loaded_on", "packages", "traffic", "reported_by", "shadow_traffic"}
+OF_THE_MOMENT = {"usage", "loaded_on", "packages", "traffic", "reported_by", "shadow_traffic"}
+# Fields that the command line no longer prints.
+REMOVED = {"named_classes"}
 # Documents, where a release had them already.
 KINDS = ("contacts", "alerts", "silences", "jobs", "tokens", "captures", "templates", "automations")
 KINDS += ("lookups", "driftreferences", "remotes", "versionretentions", "qualities", "teams")
@@ -37,7 +39,7 @@ def lasting(answer):
     if isinstance(answer, list):
         return [lasting(item) for item in answer]
     if isinstance(answer, dict):
-        return {name: lasting(value) for name, value in answer.items() if name not in OF_THE_MOMENT}
+        return {name: lasting(value) for name, value in answer.items() if name not in OF_THE_MOMENT | REMOVED}
     return answer
 
 
@@ -148,7 +150,8 @@ class Released(unittest.TestCase):
         labelled, measured = expected["labelled"], ["churn", "risk"] if "compiled" in expected else ["churn"]
         self.assertEqual(json.loads(node.run("query", labelled["query"], "-o", "json")), json.loads(labelled["result"]))
         with_ranker = ["churn", "feed", "risk"] if "more" in expected else measured
-        for kind, names in [("passthrough", measured), ("quality", with_ranker), ("inputs", ["looked-up"])]:
+        passing = [*measured, "words-json"] if expected["commit"].startswith("88d54233a") else measured
+        for kind, names in [("passthrough", passing), ("quality", with_ranker), ("inputs", ["looked-up"])]:
             documents = listed(json.loads(node.run("get", kind, "-o", "json")))
             self.assertEqual([document["metadata"]["name"] for document in documents], names)
         self.assertIn("200", node.run("quality", "churn", "--last", "3000d"))

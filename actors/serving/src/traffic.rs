@@ -18,7 +18,6 @@ pub(crate) mod holder;
 pub mod in_use;
 pub mod latency_sketch;
 pub(super) mod ledgers;
-mod metric_alias;
 pub(super) mod metrics;
 mod queue_cells;
 pub mod request_counts;

@@ -648,7 +648,7 @@ class Outages(LookupTest):
         eventually("the candidate answers again", lambda: predict("canary", "c-17")[0] == 3541)
         eventually("the status no longer names it", lambda: predict("canary", "c-17") and not finding())
         [route] = listed(json.loads(first.run("get", "routes", "canary", "-o", "json")))
-        self.assertEqual({row["errors"] + row["refused"] + row["turned_away"] for row in route["traffic"]}, {0})
+        self.assertEqual({row["errors"] + row["wrong_input"] + row["turned_away"] for row in route["traffic"]}, {0})
         first.run("rollout", "promote", "canary", "--full")
         eventually(
             "the candidate gets every request", lambda: {predict("canary", "c-17")[0] for _ in range(20)} == {3541}

@@ -154,7 +154,7 @@ class StoppingHalfway(unittest.TestCase):
         uploads.send(streams=60, message_bytes=60 * MIB, sent_bytes=15 * MIB)
         # Three quarters of the room are for those who are still sending.
         self.assertEqual(60 - len(uploads.refused), ROOM_BYTES * 3 // 4 // (15 * MIB))
-        refused = node.metric('starling_inference_refused_total{model="",reason="memory",version=""}')
+        refused = node.metric('starling_inference_turned_away_total{model="",reason="memory",version=""}')
         self.assertGreaterEqual(refused, len(uploads.refused))
         grown = node.resident_bytes() - before_bytes
         self.assertLess(grown, ROOM_BYTES + 128 * MIB, f"grew by {grown / MIB:.0f} MiB")

@@ -191,7 +191,7 @@ class DifferentInputs(unittest.TestCase):
 
     def refusals(self, model, version):
         [route] = listed(json.loads(first.run("get", "routes", model, "-o", "json")))
-        return next((row for row in route["traffic"] if row["version"] == version and row["refused"]), None)
+        return next((row for row in route["traffic"] if row["version"] == version and row["wrong_input"]), None)
 
     @pytest.mark.long
     def test_a_version_that_drops_an_input_needs_no_change_of_the_callers(self):

@@ -62,7 +62,7 @@ class WhoseFault(unittest.TestCase):
 
         def refused():
             [route] = listed(json.loads(node.run("get", "routes", "wider", "-o", "json")))
-            return [(each["version"], each["errors"]) for each in route["traffic"] if each["refused"]]
+            return [(each["version"], each["errors"]) for each in route["traffic"] if each["wrong_input"]]
 
         self.assertEqual(eventually("the refusal is counted", refused), [("v2", 0)])
         self.assertEqual(command("route", "set", "wider", "v1=90", "v2=10", "--force")[0], 0)

@@ -58,12 +58,9 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
                 // `first` has the readings of the condition's first time window. Built-in conditions have only one.
                 let reading = &readings.first.all[index];
 
-                // Scripts match on this name, so a renamed signal keeps its former name here. The description,
-                // which is for people, uses the current name.
-                let name = signal.former_name().unwrap_or_else(|| signal.name());
                 let command = command_for(signal, &reading.subject);
                 let mut problem = Problem::new(
-                    name,
+                    signal.name(),
                     reading.subject.clone(),
                     readings.describe(&condition, index),
                     command,

@@ -75,9 +75,7 @@ impl Collector for AlertMetrics {
         };
         let (Ok(signals), Ok(alerts)) = (signals(), alerts()) else { return Vec::new() };
         for (signal, about, value) in published.signals.iter().take(SERIES_MAX) {
-            for name in [Some(signal.name()), signal.former_name()].into_iter().flatten() {
-                signals.with_label_values(&[name, about]).set(*value);
-            }
+            signals.with_label_values(&[signal.name(), about]).set(*value);
         }
         for alert in published.alerts.iter().take(SERIES_MAX) {
             alerts.with_label_values(alert).set(1.0);

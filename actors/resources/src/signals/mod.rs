@@ -341,19 +341,6 @@ impl Signal {
         }
     }
 
-    /// Translates the former name of a signal to the present one. Returns any other text unchanged.
-    pub fn present_name(name: &str) -> &str {
-        Self::ALL
-            .iter()
-            .find(|signal| signal.former_name() == Some(name))
-            .map_or(name, |signal| signal.name())
-    }
-
-    /// Former name of the signal, which manifests and `/metrics` still support.
-    pub fn former_name(self) -> Option<&'static str> {
-        (self == Self::TurnedAwayRatio).then_some("refusedRatio")
-    }
-
     pub fn unit(self) -> Unit {
         match self {
             Self::Cpu | Self::Memory | Self::DiskFree | Self::GpuUtilization | Self::GpuMemory => Unit::Ratio,
@@ -606,8 +593,7 @@ mod tests {
     fn a_signal_has_one_name_wherever_it_stands() {
         for signal in Signal::ALL {
             assert_eq!(serde_json::to_value(signal).unwrap(), signal.name());
-            let former = signal.former_name().unwrap_or_else(|| signal.name());
-            assert_eq!(serde_json::from_value::<Signal>(former.into()).unwrap(), signal);
+            assert_eq!(serde_json::from_value::<Signal>(signal.name().into()).unwrap(), signal);
         }
     }
 

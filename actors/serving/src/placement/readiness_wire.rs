@@ -41,7 +41,6 @@ impl NodeReadiness {
                     max_batch,
                     batching_notice,
                     engine,
-                    named_classes: output_classes::to_named_matrix(classes),
                     classes: output_classes::to_wire(classes),
                     packages: self.packages.get(&id).cloned().unwrap_or_default(),
                     remote: self.remotes.get(&id).cloned().unwrap_or_default(),
@@ -89,7 +88,7 @@ impl NodeReadiness {
         for version in &message.loaded {
             let id = id(version.model_id, version.ordinal);
             self.loaded.insert(id, version.max_batch);
-            let classes = output_classes::from_either(&version.classes, version.named_classes.as_ref());
+            let classes = output_classes::from_wire(&version.classes);
             self.classes.extend((!classes.is_empty()).then(|| (id, Arc::from(classes))));
             self.engines.extend((!version.engine.is_empty()).then(|| (id, version.engine.clone())));
             self.remotes.extend((!version.remote.is_empty()).then(|| (id, version.remote.clone())));

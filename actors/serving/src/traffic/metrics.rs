@@ -8,7 +8,6 @@ use starling_engine::InferError;
 use starling_engine::error::Overload;
 use starling_engine::version_key::VersionKey;
 
-use super::metric_alias::MetricAlias;
 use crate::register_metrics::RegisterMetrics;
 
 /// Reason for accepted requests that had not begun to run by their deadline.
@@ -16,7 +15,6 @@ const TOO_LATE: &str = "too_late";
 const LABELS: [&str; 2] = ["model", "version"];
 const REFUSAL_LABELS: [&str; 3] = ["model", "version", "reason"];
 const REJECTED_METRIC: &str = "starling_inference_turned_away_total";
-const REJECTED_METRIC_FORMER: &str = "starling_inference_refused_total";
 const REJECTED_HELP: &str =
     "Requests that were not run, by reason: queue_full, queue_time, deadline, displaced, memory, too_late";
 const SECONDS_BUCKETS: [f64; 16] = [
@@ -92,7 +90,7 @@ impl VersionMetrics {
 impl InferenceMetrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let histogram = |name, help, buckets: &[f64]| registry.histograms(name, &LABELS, buckets, help);
-        let metrics = Self {
+        Ok(Self {
             queue_seconds: histogram(
                 "starling_inference_queue_seconds",
                 "Time that a successful request waited in the queue of its version",
@@ -130,12 +128,7 @@ impl InferenceMetrics {
                 "1 while an inference of the version through its queue has just worked on this node",
             )?,
             refusals: registry.counters(REJECTED_METRIC, &REFUSAL_LABELS, REJECTED_HELP)?,
-        };
-
-        let counted = metrics.refusals.clone();
-        let former = MetricAlias::new(REJECTED_METRIC_FORMER, REJECTED_HELP, &REFUSAL_LABELS, counted)?;
-        registry.register(Box::new(former))?;
-        Ok(metrics)
+        })
     }
 
     /// Counter for requests that the node had no memory for, whatever their model.

@@ -141,7 +141,7 @@ mod tests {
         let traffic = &route.traffic[0];
         assert_eq!((traffic.version.as_str(), traffic.epoch), ("v1", 3));
         assert_eq!((traffic.requests, traffic.errors), (8, 2));
-        assert_eq!((traffic.refused, traffic.turned_away), (2, 2));
+        assert_eq!((traffic.wrong_input, traffic.turned_away), (2, 2));
         assert!((198.0..=202.0).contains(&traffic.latency_p99_us), "{}", traffic.latency_p99_us);
         assert_eq!(routes_with_traffic(&table, "", &reports).len(), 2);
     }

@@ -233,29 +233,3 @@ pub fn from_wire(all: &[ClassesOfOutput]) -> Vec<OutputClasses> {
     };
     all.iter().cloned().map(convert).collect()
 }
-
-/// Builds the API field `named_classes`, which earlier releases use.
-pub fn to_named_matrix(all: &[OutputClasses]) -> Option<starling_proto::admin::OutputClasses> {
-    let OutputClasses { output, classes, .. } = named_matrix(all)?.clone();
-    Some(starling_proto::admin::OutputClasses { output, classes })
-}
-
-/// Reads the classes of an API message from the current field `all`, or else from the legacy field `named`.
-pub fn from_either(
-    all: &[ClassesOfOutput],
-    named: Option<&starling_proto::admin::OutputClasses>,
-) -> Vec<OutputClasses> {
-    if !all.is_empty() {
-        return from_wire(all);
-    }
-    let Some(starling_proto::admin::OutputClasses { output, classes }) = named.cloned() else {
-        return Vec::new();
-    };
-    vec![OutputClasses {
-        source: output.clone(),
-        output,
-        width: classes.len() as u32,
-        classes,
-        ..OutputClasses::default()
-    }]
-}

@@ -330,7 +330,7 @@ fn route_rows(route: &Route) -> Vec<Vec<String>> {
             weight_of(route, version),
             sum(|traffic| traffic.requests),
             sum(|traffic| traffic.errors),
-            sum(|traffic| traffic.refused),
+            sum(|traffic| traffic.wrong_input),
             sum(|traffic| traffic.turned_away),
             latency(newest.map_or(0.0, |traffic| traffic.latency_p99_us)),
         ]
@@ -359,7 +359,7 @@ fn route_rows_wide(route: &Route) -> Vec<Vec<String>> {
         row.extend([
             traffic.requests.to_string(),
             traffic.errors.to_string(),
-            traffic.refused.to_string(),
+            traffic.wrong_input.to_string(),
             traffic.turned_away.to_string(),
             latency(traffic.latency_p50_us),
             latency(traffic.latency_p99_us),

@@ -20,7 +20,7 @@ pub async fn lines(server: &str, model: &str, versions: &[Version]) -> Vec<Strin
 }
 
 fn meaning(quality: &Quality, version: &Version) -> String {
-    let classes = output_classes::from_either(&version.classes, version.named_classes.as_ref());
+    let classes = output_classes::from_wire(&version.classes);
     if version.loaded_on.is_empty() && classes.is_empty() && quality.classes.is_empty() {
         return "not known until the version is loaded".to_owned();
     }

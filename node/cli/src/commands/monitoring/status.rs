@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::Args;
 use jiff::Timestamp;
 use starling_api::client::connection::admin;
-use starling_monitoring::alerts::Signal;
 use starling_proto::admin::{Finding, OverviewRequest, OverviewResponse};
 use starling_resources::duration::rounded;
 
@@ -145,17 +144,13 @@ fn lines(overview: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
             let cut = reason.char_indices().nth(characters_max);
             let reason = cut.map_or_else(|| reason.clone(), |(end, _)| format!("{}…", &reason[..end]));
             let reason = format!("{reason}{}", describe_onset(finding, now));
-            rows.push(vec![Signal::present_name(signal).to_owned(), about.clone(), command.clone()]);
+            rows.push(vec![signal.clone(), about.clone(), command.clone()]);
             reasons.push(reason);
         }
 
         if group.len() > displayed_max {
             let more = format!("{} more", group.len() - displayed_max);
-            rows.push(vec![
-                Signal::present_name(&group[0].signal).to_owned(),
-                more,
-                "starling status -o wide".to_owned(),
-            ]);
+            rows.push(vec![group[0].signal.clone(), more, "starling status -o wide".to_owned()]);
             reasons.push(String::new());
         }
     }
@@ -237,7 +232,7 @@ mod tests {
             ..Finding::default()
         };
         let mut findings: Vec<Finding> = (0..1_000).map(|number| finding("errorRatio", number)).collect();
-        findings.push(finding("refusedRatio", 7));
+        findings.push(finding("turnedAwayRatio", 7));
         let answer = OverviewResponse { findings, ..OverviewResponse::default() };
         let formatted = lines(&answer, false, 0);
         assert_eq!(formatted.len(), 16);

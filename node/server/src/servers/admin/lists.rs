@@ -336,7 +336,6 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         missing_on: Vec::new(),
         usage: Vec::new(),
         idle: running.inference.is_idle(model.name.as_str(), version.ordinal.get()),
-        named_classes: output_classes::to_named_matrix(&classes),
         classes: output_classes::to_wire(&classes),
         json_outputs: version.json_outputs.clone(),
         engine: running.inference.engine(model.name.as_str(), version.ordinal.get()).unwrap_or_default(),

@@ -28,7 +28,7 @@ use maud::{Markup, html};
 use plots::AlertLimit;
 pub(crate) use quality::{QualityPanel, page as quality_page};
 pub(crate) use route::set as set_route;
-use starling_monitoring::alerts::{Alert, Signal, condition_of};
+use starling_monitoring::alerts::{Alert, condition_of};
 use starling_monitoring::inference_log::Capture;
 use starling_proto::admin::{
     self, Finding, GetResourceRequest, ListErrorsRequest, ListErrorsResponse, ListRequest, SeriesResponse,
@@ -143,7 +143,7 @@ fn without_repeats(findings: &[Finding], alerts: &[admin::Resource]) -> Vec<Find
         Some(condition_of(&alert.document).ok()?.signal.name())
     };
     let repeats = |finding: &Finding, alert: &Finding| {
-        signal_of(alert) == Some(Signal::present_name(&finding.signal))
+        signal_of(alert) == Some(finding.signal.as_str())
             && subject::subjects(finding).iter().all(|own| subject::subjects(alert).contains(own))
     };
     findings.iter().filter(|finding| !findings.iter().any(|alert| repeats(finding, alert))).cloned().collect()

@@ -205,10 +205,7 @@ async fn logged_outputs(server: &str, model: &str) -> Result<LoggedOutputs, CliE
         response => response?.into_inner().models,
     };
     for version in models.iter().flat_map(|model| &model.versions) {
-        outputs.add_version(
-            &version.label,
-            &output_classes::from_either(&version.classes, version.named_classes.as_ref()),
-        );
+        outputs.add_version(&version.label, &output_classes::from_wire(&version.classes));
     }
     Ok(outputs)
 }

@@ -99,8 +99,7 @@ async fn survey(
     let mut findings = evaluate(reports.as_ref().map_or(&[], |reports| reports));
 
     // The advice on rejected requests depends on the load of all models, so it needs the reports on all of them.
-    // Findings still carry the signal's former name.
-    let is_rejection = |it: &Problem| Signal::TurnedAwayRatio.former_name() == Some(&it.finding.signal);
+    let is_rejection = |it: &Problem| it.finding.signal == Signal::TurnedAwayRatio.name();
     if only.is_some() && findings.iter().any(is_rejection) {
         reports = reports_for(running, None, timeout).await;
         findings = evaluate(reports.as_ref().map_or(&[], |reports| reports));
