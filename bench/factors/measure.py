@@ -26,10 +26,10 @@ apiVersion: starling/v1
 kind: Model
 metadata: { name: credit }
 spec:
-  versions: { v1: { artefact: credit.onnx } }
+  versions: { v1: { artifact: credit.onnx } }
   capture: {}
 """
-FACTORS = "  factors: { background: SELECT * FROM credit }\n"
+FACTORS = "  explanations: { background: SELECT * FROM credit }\n"
 random = np.random.default_rng(1)
 
 

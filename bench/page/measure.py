@@ -54,7 +54,7 @@ def fill(node):
 
     def model(number):
         labels = ["v1", "v2"] if number < ROLLOUTS else ["v1"]
-        return MODEL.format(number=number, versions=", ".join(f"{label}: {{ artefact: {TINY} }}" for label in labels))
+        return MODEL.format(number=number, versions=", ".join(f"{label}: {{ artifact: {TINY} }}" for label in labels))
 
     def apply(documents):
         with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:

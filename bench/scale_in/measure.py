@@ -69,7 +69,7 @@ def deploy(nodes: list[Node], folder: Path) -> None:
     (folder / "echo.onnx").write_bytes(onnx_file.identity([("x", "y", "FP32", [-1, 2])]))
     for model in MODELS:
         placement = {} if model == MODELS[0] else {"placement": {"replicas": 1}}
-        spec = {"versions": {"v1": {"artefact": "echo.onnx"}}, **placement}
+        spec = {"versions": {"v1": {"artifact": "echo.onnx"}}, **placement}
         manifest = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": model}, "spec": spec}
         (folder / "model.yaml").write_text(json.dumps(manifest))
         nodes[0].run("apply", "-f", folder / "model.yaml", "--wait")

@@ -57,7 +57,7 @@ def deploy(node: Any, folder: Path, model: str) -> Path:
         "versions": {"v1": {"artifact": "model.onnx"}},
         "route": {"v1": "100%"},
         "capture": {},
-        "keep": ["customer_id", "country"],
+        "passThrough": ["customer_id", "country"],
         "quality": {"labels": labels, "segments": ["country"]},
     }
     manifest = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": model}, "spec": spec}

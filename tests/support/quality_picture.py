@@ -44,7 +44,7 @@ class Churn:
             "versions": {label: {"artifact": f"{label}.onnx"} for label in ("v1", "v2")},
             "route": {"v1": "100%"},
             "capture": {},
-            "keep": ["customer_id", "country"],
+            "passThrough": ["customer_id", "country"],
             "quality": {"labels": labels, "score": "probabilities", "segments": ["country"]},
         }
         manifest = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": "churn"}, "spec": spec}

@@ -22,7 +22,7 @@ kind: Model
 metadata: {{ name: eta }}
 spec:
   versions:
-    v4: {{ artefact: {MODELS}/digits-v2.onnx }}
+    v4: {{ artifact: {MODELS}/digits-v2.onnx }}
   route: {{ v4: 100% }}
 """
 TEMPLATE = """

@@ -10,9 +10,8 @@ use serde_json::Value;
 use starling_domain::resources::Resource;
 use starling_domain::{FeatureLevel, KindName, ResourceKey};
 
-use super::aliases::use_released_name;
 use super::field_error::describe_value;
-use super::{FieldError, KindInfo};
+use super::{FieldError, KindInfo, stored_form};
 use crate::suggestions::did_you_mean;
 
 /// The only supported value of a manifest's `apiVersion`.
@@ -47,8 +46,7 @@ pub(super) struct Metadata {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Document {
     pub key: ResourceKey,
-    /// The JSON that the Raft log stores. It has no status, its fields are sorted by name, and aliases of field names
-    /// are replaced by the original names.
+    /// The JSON that the Raft log stores. It has no status, and its fields are sorted by name.
     pub text: Arc<str>,
     /// Feature level that every node must support to read the document.
     pub needs: FeatureLevel,
@@ -77,10 +75,7 @@ impl Document {
             fields.retain(|_, value| !value.is_null());
         }
         let (metadata, summary, needs) = (kind.read)(&mut document, written)?;
-        // Store each field under the name with which it was first released, which older nodes know too.
-        for field in kind.aliased {
-            use_released_name(&mut document["spec"], field);
-        }
+        stored_form::to_stored(&mut document);
         let text = document.to_string().into();
         let invalid = |path: &str, error: &dyn std::fmt::Display| FieldError::new(path, error.to_string());
         let key = ResourceKey {

@@ -4,8 +4,17 @@ use std::fmt::Display;
 
 use serde_json::Value;
 
-use super::aliases::alias_of;
 use crate::suggestions::did_you_mean_if_similar;
+
+/// Pairs of a field's former and current name. A capture's `keep` and a rollout's `enrolment` are still read, and
+/// the other former names are refused.
+const RENAMED: [(&str, &str); 5] = [
+    ("artefact", "artifact"),
+    ("enrolment", "enrollment"),
+    ("factors", "explanations"),
+    ("keep", "passThrough"),
+    ("keep", "retention"),
+];
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{path}: {problem}")]
@@ -38,14 +47,21 @@ impl FieldError {
         if known.is_empty() {
             return Self::new(path, "is not known here: this object has no fields");
         }
+        let current_name =
+            |name: &str| RENAMED.into_iter().find(|(former, now)| *former == name && known.contains(now));
+        if let Some((former, now)) = current_name(name) {
+            return Self::new(path, format!("`{former}` is now `{now}`"));
+        }
+
+        let known = Vec::from_iter(known.iter().copied().filter(|field| current_name(field).is_none()));
         let suggestion = did_you_mean_if_similar(name, known.iter().copied()).unwrap_or_default();
         Self::new(path, format!("is not known here; expected one of {}{suggestion}", known.join(", ")))
     }
 
-    /// The error for an object that has a field twice, which only an alias makes possible.
-    fn twice(path: &str, released: &str) -> Self {
-        let alias = alias_of(released).unwrap_or(released);
-        Self::new(path, format!("has both `{alias}` and `{released}`, two names of one field; remove one"))
+    /// The error for an object that has a field twice, which only a former name makes possible.
+    fn twice(path: &str, name: &str) -> Self {
+        let former = RENAMED.into_iter().find(|(_, now)| *now == name).map_or(name, |(former, _)| former);
+        Self::new(path, format!("has both `{name}` and `{former}`, two names of one field; remove one"))
     }
 
     /// Prefixes the error's path with `path`, the value's location in its parent, such as `gates` or `[0]`.
@@ -63,7 +79,7 @@ impl serde::de::Error for FieldError {
     }
 
     fn missing_field(name: &'static str) -> Self {
-        Self::missing(alias_of(name).unwrap_or(name))
+        Self::missing(name)
     }
 
     fn duplicate_field(name: &'static str) -> Self {

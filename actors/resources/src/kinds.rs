@@ -42,8 +42,6 @@ pub trait Kind: DeserializeOwned + JsonSchema + Monitored {
     const PLURAL: &'static str;
     /// Whether the controller has to end some work before a resource can be deleted.
     const HAS_FINALIZER: bool = false;
-    /// The fields of the `spec` that also accept an alias, by their original names, under which they are stored.
-    const ALIASED: &'static [&'static str] = &[];
 
     /// Checks what types cannot express. The paths in errors begin with `spec`.
     fn check(&self) -> Result<(), FieldError>;
@@ -73,7 +71,6 @@ pub struct KindInfo {
     pub signals: &'static [(Signal, Probe)],
     /// Further problems that only `starling status` shows, each with the function that detects it.
     pub findings: &'static [(&'static str, Probe)],
-    pub(super) aliased: &'static [&'static str],
     /// Validates a document, and converts its values in place to the types of their fields. The second argument is the
     /// same document with numbers and booleans kept as their original text.
     pub(super) read: fn(&mut Value, &Value) -> Result<Checked, FieldError>,
@@ -95,7 +92,6 @@ impl KindInfo {
             has_finalizer,
             signals: K::SIGNALS,
             findings: K::FINDINGS,
-            aliased: K::ALIASED,
             read: read::<K>,
             summary: summary::<K>,
             subject: subject::<K>,

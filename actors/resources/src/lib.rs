@@ -1,7 +1,6 @@
 //! Resources that users declare in documents. Each kind has a typed struct, and all kinds are read, checked
 //! and reconciled in the same way. See `design/internals/adding-a-resource-kind.md`.
 
-pub mod aliases;
 pub mod connection;
 pub mod controller;
 pub mod csv;
@@ -25,6 +24,7 @@ pub mod reader;
 pub mod reward_scale;
 pub mod secret;
 pub mod signals;
+pub mod stored_form;
 pub mod suggestions;
 pub mod tokens;
 pub mod units;

@@ -26,7 +26,7 @@ mod tests {
 
     #[test]
     fn the_nearest_known_word_is_named() {
-        assert_eq!(did_you_mean("batchin", ["artefact", "batching"]), "; did you mean 'batching'?");
+        assert_eq!(did_you_mean("batchin", ["artifact", "batching"]), "; did you mean 'batching'?");
         assert_eq!(did_you_mean("x", []), "");
         assert_eq!(did_you_mean_if_similar("customer_id", ["tenure", "support_calls"]), None);
     }

@@ -335,7 +335,7 @@ async fn a_folder_with_a_model_and_its_rollout_can_be_applied_again_and_again() 
     let mut scene = Scene::set().await?;
     let file = scene.cluster.site().digits_v1();
     let model = format!(
-        "apiVersion: starling/v1\nkind: Model\nmetadata: {{ name: digits }}\nspec:\n  versions: {{ v1: {{ artefact: {} }} }}\n  route: {{ v1: 100% }}\n",
+        "apiVersion: starling/v1\nkind: Model\nmetadata: {{ name: digits }}\nspec:\n  versions: {{ v1: {{ artifact: {} }} }}\n  route: {{ v1: 100% }}\n",
         text(&file)
     );
     std::fs::write(scene.folder.path().join("model.yaml"), model)?;
@@ -373,7 +373,7 @@ async fn versions_that_cannot_answer_the_same_requests_share_no_route() -> Resul
     scene.expect_output(&["route", "set", "digits", "v1=50", "other=50"], 5, "--force").await?;
     let shadowed = scene.folder.path().join("shadowed.yaml");
     let head = "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\n";
-    let versions = format!("versions: {{ v1: {{ artefact: {} }} }}", text(&scene.cluster.site().digits_v1()));
+    let versions = format!("versions: {{ v1: {{ artifact: {} }} }}", text(&scene.cluster.site().digits_v1()));
     std::fs::write(&shadowed, format!("{head}spec: {{ {versions}, shadows: [{{ version: other }}] }}\n"))?;
     let no_copies = format!("shadows[0].version: {refused}");
     scene.expect_output(&["apply", "-f", text(&shadowed)], 5, &no_copies).await?;

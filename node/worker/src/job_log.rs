@@ -111,7 +111,7 @@ fn unlogged_warning(pass_through: &[String], capture: &Capture, logged: &[String
 }
 
 fn retention_warning(settings: &BatchLogSettings, capture: &Capture) -> Option<String> {
-    let retention = capture.keep?;
+    let retention = capture.retention?;
     let expires_at = settings.event_time?.checked_add(retention.0)?;
     (expires_at <= std::time::SystemTime::now()).then(|| {
         format!(

@@ -146,7 +146,7 @@ class CommandLine(unittest.TestCase):
     def test_a_manifest_that_wants_more_nodes_than_there_are_is_told(self):
         (folder / "many.yaml").write_text(
             "apiVersion: starling/v1\nkind: Model\nmetadata: { name: many }\nspec:\n"
-            "  versions: { v1: { artefact: identity.onnx } }\n  placement: { replicas: 9 }\n"
+            "  versions: { v1: { artifact: identity.onnx } }\n  placement: { replicas: 9 }\n"
         )
         said = node.run("apply", "-f", folder / "many.yaml")
         self.assertIn("model many: wanted on 9 nodes; the cluster has 1\n", said)

@@ -20,7 +20,7 @@ metadata:
   name: bought
 spec:
   versions:
-    v1: {artefact: churn.onnx}
+    v1: {artifact: churn.onnx}
 """
 
 

@@ -1,4 +1,4 @@
-"""Aliases in manifests, Model manifests without versions, and the forms of commands that kubectl users type."""
+"""Former names in manifests, Model manifests without versions, and the forms of commands that kubectl users type."""
 
 import json
 import subprocess
@@ -33,7 +33,7 @@ class Manifests(unittest.TestCase):
 
     def two_versions(self, name):
         file = str(MODELS / "digits-v2.onnx")
-        versions = {"v1": {"artifact": file}, "v2": {"artefact": file}}
+        versions = {"v1": {"artifact": file}, "v2": {"artifact": file}}
         spec = {"versions": versions, "route": {"v1": 90, "v2": 10}, "placement": {"replicas": 1}}
         return manifest("Model", name, spec)
 
@@ -51,7 +51,7 @@ class Manifests(unittest.TestCase):
         self.assertEqual(self.starling("get", "capture", "logged")[0], 4)
         self.assertIn("capture logged: created", self.apply(logging))
         self.assertEqual(deployed(), before)
-        # Older nodes know only `keep`.
+        # A capture is stored with `keep`.
         self.assertEqual(self.get("capture", "logged")["spec"], {"keep": "30d"})
         for spec in ({"keep": "30d"}, {"retention": "30d"}):
             self.assertIn("capture logged: unchanged", self.apply(manifest("Capture", "logged", spec)))
@@ -81,6 +81,22 @@ class Manifests(unittest.TestCase):
         self.assertIn("rollout trial: nothing changed", self.apply(experiment(enrolment="20%")))
         said = self.apply(experiment(enrollment="20%", enrolment="20%"), code=2)
         self.assertIn("spec.strategy.abTest: has both `enrollment` and `enrolment`", said)
+
+    def test_a_former_name_is_refused_with_its_line_and_the_new_name(self):
+        self.apply(self.two_versions("renamed"))
+        head = "apiVersion: starling/v1\nkind: Model\nmetadata: { name: renamed }\nspec:\n"
+        for former, name, field in [
+            ("artefact", "artifact", f"versions: {{ v1: {{ NAME: {MODELS / 'digits-v2.onnx'} }} }}"),
+            ("keep", "passThrough", "NAME: [customer]"),
+            ("factors", "explanations", "NAME: { background: SELECT * FROM renamed }"),
+        ]:
+            said = self.apply(f"{head}  {field.replace('NAME', former)}\n", code=2)
+            self.assertRegex(said, f"line 5: spec\\S*: `{former}` is now `{name}`")
+            self.apply(f"{head}  {field.replace('NAME', name)}\n")
+
+    def test_an_alert_is_read_with_the_name_of_its_signal_that_was_stored(self):
+        self.apply(manifest("Alert", "stored", {"when": {"signal": "refusedRatio", "above": "1%"}}))
+        self.assertIn("turnedAwayRatio above 1%", self.node.run("get", "alert", "stored"))
 
     def test_the_names_that_get_prints_can_be_described_and_deleted(self):
         self.apply(self.two_versions("named"))

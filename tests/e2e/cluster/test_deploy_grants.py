@@ -63,7 +63,7 @@ class Granted(unittest.TestCase):
         """A model, a backup, a query, and a job into a folder."""
         eventually("the node answers", lambda: node.try_to("get", "models").returncode == 0)
         with tempfile.TemporaryDirectory() as home:
-            versions = {"v1": {"artefact": str(MODELS / "digits-v1.onnx")}}
+            versions = {"v1": {"artifact": str(MODELS / "digits-v1.onnx")}}
             spec = {"versions": versions, "route": {"v1": "100%"}, "capture": {}}
             manifest = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": "digits"}, "spec": spec}
             Path(home, "digits.yaml").write_text(json.dumps(manifest))

@@ -32,7 +32,7 @@ class Restore(unittest.TestCase):
 
     def serve(self, node):
         node.serve("sum", "v1", sum_of("x"))
-        node.apply("Model", "sum", {"keep": ["customer"], "capture": {"hash": ["customer"]}})
+        node.apply("Model", "sum", {"passThrough": ["customer"], "capture": {"hash": ["customer"]}})
 
     def predict(self, node, *customers):
         for customer in customers:

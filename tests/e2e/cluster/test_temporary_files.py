@@ -15,7 +15,7 @@ apiVersion: starling/v1
 kind: Model
 metadata: {{ name: digits }}
 spec:
-  versions: {{ v1: {{ artefact: {RECORDED} }} }}
+  versions: {{ v1: {{ artifact: {RECORDED} }} }}
   capture: {{}}
 """
 

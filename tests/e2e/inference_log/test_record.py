@@ -36,8 +36,8 @@ kind: Model
 metadata: {{ name: digits }}
 spec:
   versions:
-    v1: {{ artefact: {MODELS}/digits-v1.onnx }}
-    v2: {{ artefact: {MODELS}/digits-v2.onnx }}
+    v1: {{ artifact: {MODELS}/digits-v1.onnx }}
+    v2: {{ artifact: {MODELS}/digits-v2.onnx }}
   route: {{ v1: 50%, v2: 50% }}
   capture: {capture}
 """
@@ -328,7 +328,7 @@ class Record(unittest.TestCase):
 apiVersion: starling/v1
 kind: Model
 metadata: {{ name: echo }}
-spec: {{ versions: {{ v1: {{ artefact: {MODELS.parent}/testdata/identity_bytes.onnx }} }}, route: {{ v1: 100% }}, capture: {{}} }}
+spec: {{ versions: {{ v1: {{ artifact: {MODELS.parent}/testdata/identity_bytes.onnx }} }}, route: {{ v1: 100% }}, capture: {{}} }}
 """
         path = Path(self.folder.name) / "echo.yaml"
         path.write_text(model)

@@ -41,7 +41,7 @@ spec:
   capture: {}
 """
 FACTORS = """\
-  factors:
+  explanations:
     { top: 3, direction: positive, output: rent, groups: { address: [zip, city] }, background: SELECT * FROM rent }
 """
 

@@ -13,7 +13,7 @@ from node import ROOT, Node, eventually
 TESTDATA = ROOT / "tests/models/testdata"
 # Numbers of the Python package shap for the trees of gb.onnx.
 CASE = next(case for case in json.loads((TESTDATA / "factors/factors.json").read_text())["cases"] if case["name"] == "gb-trees")
-BACKGROUND = "factors: { top: 6, background: SELECT * FROM credit }"
+BACKGROUND = "explanations: { top: 6, background: SELECT * FROM credit }"
 
 
 class Factors(unittest.TestCase):
@@ -24,7 +24,7 @@ class Factors(unittest.TestCase):
 
     def apply(self, node, artefact, *fields):
         """Declares the model `credit` with these fields."""
-        lines = [f"  versions: {{ v1: {{ artefact: {TESTDATA / artefact} }} }}", *(f"  {field}" for field in fields)]
+        lines = [f"  versions: {{ v1: {{ artifact: {TESTDATA / artefact} }} }}", *(f"  {field}" for field in fields)]
         with tempfile.NamedTemporaryFile("w", suffix=".yaml") as manifest:
             manifest.write("apiVersion: starling/v1\nkind: Model\nmetadata: { name: credit }\nspec:\n" + "\n".join(lines))
             manifest.flush()

@@ -87,7 +87,7 @@ def labels(**changes):
 
 def model(capture=None, **changes):
     quality = {"labels": labels(), "score": "score", "segments": ["country"]} | changes
-    return "Model", "churn", {"capture": capture or {}, "keep": ["customer_id", "country"], "quality": quality}
+    return "Model", "churn", {"capture": capture or {}, "passThrough": ["customer_id", "country"], "quality": quality}
 
 
 def webhook(path):

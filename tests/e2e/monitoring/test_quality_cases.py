@@ -42,7 +42,7 @@ def echo(output="probability"):
 
 def serve(model, keep, file=None, *flags, **capture):
     node.serve(model, "v1", file or echo(), *flags)
-    node.apply("Model", model, {"capture": capture, "keep": keep})
+    node.apply("Model", model, {"capture": capture, "passThrough": keep})
 
 
 def post(server, model, rows, query=""):
@@ -470,7 +470,7 @@ class Alerts(Case):
             self.addCleanup(nodes[-1].stop)
         leader, survivor, _ = nodes
         leader.serve("risk", "v1", echo())
-        leader.apply("Model", "risk", {"capture": {}, "keep": ["id", "country"]})
+        leader.apply("Model", "risk", {"capture": {}, "passThrough": ["id", "country"]})
         truth = self.random.integers(0, 2, 900)
         rows = pd.DataFrame({"id": range(900), "country": np.repeat(["FR", "DE", "US"], 300), "x": truth * 0.8 + 0.1})
         rows.loc[:299, "x"] = self.random.random(300)

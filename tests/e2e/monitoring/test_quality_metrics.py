@@ -71,7 +71,12 @@ class QualityMetrics(unittest.TestCase):
                 to_onnx(estimator, FEATURES[:1], options=options).SerializeToString()
             )
         artifacts = {label: {"artifact": f"{model}-{label}.onnx"} for label in estimators}
-        usual = {"versions": artifacts, "route": {"v1": "100%"}, "capture": {}, "keep": ["id", "email", "country"]}
+        usual = {
+            "versions": artifacts,
+            "route": {"v1": "100%"},
+            "capture": {},
+            "passThrough": ["id", "email", "country"],
+        }
         cls.apply("Model", model, usual | spec, "--wait")
 
     @classmethod
@@ -247,7 +252,7 @@ class QualityMetrics(unittest.TestCase):
         for model, served, replayed in [("matrix", [], ["--columns", "a,b,c"]), ("named", ["--columns", "a,b,c"], [])]:
             self.node.serve(model, "v1", file, *served)
             self.node.run("model", "push", model, file, "--label", "v2", *replayed)
-            self.apply("Model", model, {"capture": {}, "keep": ["id", "email", "country"]})
+            self.apply("Model", model, {"capture": {}, "passThrough": ["id", "email", "country"]})
             self.predict(model)
             self.declare({"id": IDS, "truth": CHURNED}, model)
             comparison = self.report(model, "v1", "v2")["comparison"]

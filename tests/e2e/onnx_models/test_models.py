@@ -301,7 +301,7 @@ class ModelsTest(unittest.TestCase):
             manifest = Path(folder) / "golden.yaml"
             manifest.write_text(
                 "apiVersion: starling/v1\nkind: Model\nmetadata: { name: golden-manifest }\nspec:\n  versions:\n"
-                f"    v1: {{ artefact: {matmul}, golden: [ones.json] }}\n"
+                f"    v1: {{ artifact: {matmul}, golden: [ones.json] }}\n"
             )
             self.assertIn("is not reproduced", self.refused("apply", "-f", manifest))
 

@@ -224,7 +224,7 @@ class Fidelity(python_matrix.WarmNode):
     def test_a_logged_row_with_gaps_is_explained_as_it_was_predicted(self):
         self.push_logged("explained")
         self.predicted("explained", [{"plan": "pro", "age": age, "member": True} for age in range(20)])
-        self.node.apply("Model", "explained", {"factors": {"background": "SELECT * FROM explained"}})
+        self.node.apply("Model", "explained", {"explanations": {"background": "SELECT * FROM explained"}})
         eventually("the background is drawn", lambda: "ready" in self.node.run("get", "factors"))
         for row, output in zip(GAP_ROWS, GAP_OUTPUTS, strict=True):
             with self.subTest(row):

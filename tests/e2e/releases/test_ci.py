@@ -25,7 +25,7 @@ DIGITS = f"""
 apiVersion: starling/v1
 kind: Model
 metadata: {{ name: digits }}
-spec: {{ versions: {{ v2: {{ artefact: {MODELS}/digits-v2.onnx }} }}, route: {{ v2: 100% }}, capture: {{}} }}
+spec: {{ versions: {{ v2: {{ artifact: {MODELS}/digits-v2.onnx }} }}, route: {{ v2: 100% }}, capture: {{}} }}
 """
 
 

@@ -171,7 +171,7 @@ class JobReleases(unittest.TestCase):
         pd.DataFrame({"id": range(1000), "y": [int(row > 500) for row in range(1000)]}).to_csv(labels, index=False)
         quality = {"labels": {"from": labels, "column": "y", "by": "id"}, "score": "score"}
         scaled = "most = Constant<value = float {{{}}}>() score = Div(a, most)".format
-        self.nightly("labelled", self.onnx(scaled(1000)), 1000, {"keep": ["id"], "quality": quality})
+        self.nightly("labelled", self.onnx(scaled(1000)), 1000, {"passThrough": ["id"], "quality": quality})
         self.template("labelled", [*ERRORS, {"quality": {"metric": "auc", "notWorseThan": 0.05, "minLabels": 500}}])
         self.node.run("release", "labelled", self.onnx(scaled(1001)), "--template", "labelled")
         eventually("only labels are missing", lambda: "replayed rows): passed" in self.status("labelled"))

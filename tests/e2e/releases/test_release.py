@@ -329,7 +329,7 @@ class QualityGate(ReleaseTest):
     def deploy(self, node, strategy, margin=0.02, **more):
         self.assert_ends(node.attempt("release", "m", self.train("first.joblib", "a")), 0)
         labels = {"from": self.folder / "outcomes.csv", "column": "churned", "by": "customer"}
-        node.apply("Model", "m", {"capture": {}, "keep": ["customer"], "quality": {"labels": labels}})
+        node.apply("Model", "m", {"capture": {}, "passThrough": ["customer"], "quality": {"labels": labels}})
         gate = {"quality": {"metric": "auc", "notWorseThan": margin, "minLabels": 600}}
         node.apply("Template", "careful", {"strategy": strategy, "gates": [gate], "interval": "1s", **more})
 
@@ -423,7 +423,7 @@ class QualityGate(ReleaseTest):
             quality |= {"missing": 0, "after": "1s"} if model == "stale" else {}
             node.run("model", "push", model, stable)
             node.run("model", "push", model, folder_of(model, answer, ", 'plan': ['free', np.nan]" * (model == "gaps")))
-            node.apply("Model", model, {"capture": {}, "keep": ["customer"], "quality": quality})
+            node.apply("Model", model, {"capture": {}, "passThrough": ["customer"], "quality": quality})
             # Its last stage gets no request while the test waits for the others.
             patient = {"newInputs": ["plan"], "inconclusiveAfter": "1h"}
             start(model, metric, **(patient if model == "gaps" else {}))

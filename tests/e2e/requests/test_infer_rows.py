@@ -73,7 +73,7 @@ class InternalParameters(unittest.TestCase):
         folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
         (folder / "v1.onnx").write_bytes(sum_of("age"))
         versions = {"v1": {"artifact": folder / "v1.onnx", "batching": {"maxBatch": 16}}}
-        spec = {"versions": versions, "capture": {}, "keep": ["id"], "placement": {"replicas": 1}}
+        spec = {"versions": versions, "capture": {}, "passThrough": ["id"], "placement": {"replicas": 1}}
         nodes[0].apply("Model", "m", spec)
         eventually("both know its holder", lambda: all(it.ask("GET", "/v2/models/m/ready")[0] == 200 for it in nodes))
         rows = [{"age": number, "id": number} for number in range(7)]
@@ -147,7 +147,7 @@ class InferRows(unittest.TestCase):
             versions[label] = {"artifact": folder / f"{label}.onnx", "batching": {"maxBatch": 16}}
         self.first.apply("Lookup", "store", {"redis": {"url": self.redis.url, "key": "c:{id}"}, "deadline": "5s"})
         inputs = {"income": {"lookup": "store"}, "tenure": {"lookup": "store", "default": 0.5}}
-        spec = {"versions": versions, "route": {"v1": 100}, "inputs": inputs, "capture": {}, "keep": ["id"]}
+        spec = {"versions": versions, "route": {"v1": 100}, "inputs": inputs, "capture": {}, "passThrough": ["id"]}
         self.first.apply("Model", "m", spec | {"placement": {"replicas": 1}})
         steps = [{"weight": "40%", "pause": "1h"}, {"weight": "100%"}]
         self.first.apply("Rollout", "r", {"model": "m", "to": "v2", "strategy": {"canary": {"steps": steps}}})

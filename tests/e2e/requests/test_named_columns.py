@@ -128,7 +128,7 @@ class NamedColumns(unittest.TestCase):
     def test_a_push_with_other_names_does_not_reorder_the_columns_of_the_live_version(self):
         file = saved("echo.onnx", ECHO)
         versions = {"v1": {"artifact": file.name}, "v2": {"artifact": file.name, "columns": NAMES}}
-        apply("Model", "rivals", versions=versions, route={"v1": 100}, keep=["x"])
+        apply("Model", "rivals", versions=versions, route={"v1": 100}, passThrough=["x"])
         node.run("model", "push", "rivals", file, "--label", "v3", "--columns", ",".join(NAMES[::-1]))
         self.assertEqual(predict("rivals", BY_NAME), {"y": [1, 2, 3], **BY_NAME})
         self.assertEqual(predict("rivals/versions/v3", BY_NAME)["y"], [3, 2, 1])

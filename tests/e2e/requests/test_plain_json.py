@@ -177,7 +177,7 @@ class LikeOtherEndpoints(unittest.TestCase):
     def test_rows_are_logged_with_their_kept_fields_and_explained(self):
         (folder / "rent").mkdir()
         (folder / "rent/model.py").write_text(RENT)
-        spec = {"versions": {"v1": {"artifact": "rent"}}, "capture": {}, "keep": ["flat", "fee", "floor"]}
+        spec = {"versions": {"v1": {"artifact": "rent"}}, "capture": {}, "passThrough": ["flat", "fee", "floor"]}
         apply("rent", **spec)
         body = (
             '[{"rooms": 1, "area": 20, "flat": "007", "fee": 1.10},'
@@ -207,7 +207,7 @@ class LikeOtherEndpoints(unittest.TestCase):
         self.assertEqual(post("rent:predict", background)[0], 200)
         row = {"rooms": 2, "area": 50}
         self.assertIn("declares no factors", post("rent:explain", row)[2]["starling_factors_missing"])
-        apply("rent", **spec, factors={"background": "SELECT * FROM rent WHERE kept.flat IS NOT NULL"})
+        apply("rent", **spec, explanations={"background": "SELECT * FROM rent WHERE kept.flat IS NOT NULL"})
         factors = eventually("it is explained", lambda: post("rent:predict?factors=1", row)[2].get("starling_factors"))
         self.assertEqual([factor["input"] for factor in factors["factors"]], ["area"])
         answer = post("rent:explain", {"instances": [row, row]})[2]

@@ -203,7 +203,7 @@ class DifferentInputs(unittest.TestCase):
             first.run("rollout", "status", "leaner", "--wait")
             deletion = ("model", "delete", "leaner", "--version", "v1")
             self.refused(command(*deletion), 5, "is the last one that takes 'tenure'")
-            self.assertEqual(apply("Model", "leaner", keep=["tenure"])[0], 0)
+            self.assertEqual(apply("Model", "leaner", passThrough=["tenure"])[0], 0)
             self.assertEqual(command(*deletion)[0], 0)
             wait_for_both_nodes()
             self.assertEqual(predict(second, "leaner", NEW), (200, {"score": [3], "tenure": [4]}))
@@ -213,7 +213,9 @@ class DifferentInputs(unittest.TestCase):
     def test_a_shadow_gets_its_own_inputs_and_no_copy_that_lacks_one(self):
         # One node has the versions, so the other forwards its requests and copies.
         shadows = [{"version": "v2"}]
-        create("mirror", {"v1": OLD, "v2": NEW}, shadows=shadows, placement={"replicas": 1}, capture={}, keep=["id"])
+        create(
+            "mirror", {"v1": OLD, "v2": NEW}, shadows=shadows, placement={"replicas": 1}, capture={}, passThrough=["id"]
+        )
         dropped = 'starling_shadow_dropped_total{model="mirror",version="v2",reason="input_missing"}'
         for node in (first, second):
 
@@ -351,7 +353,7 @@ class Rollbacks(unittest.TestCase):
 
 class PassThrough(unittest.TestCase):
     def test_fields_come_back_over_grpc_and_are_checked(self):
-        said = create("echo", {"v1": OLD}, keep=["id", "age", "score"])
+        said = create("echo", {"v1": OLD}, passThrough=["id", "age", "score"])
         self.assertIn("'score' in `passThrough` is also an output of version 'v1'", said)
         client = tritonclient.grpc.InferenceServerClient(second.grpc)
         self.addCleanup(client.close)
@@ -377,7 +379,7 @@ class PassThrough(unittest.TestCase):
 
     @pytest.mark.long
     def test_a_version_without_traffic_does_not_change_how_fields_are_read(self):
-        create("idle", {"v1": OLD}, keep=["id", "shop"])
+        create("idle", {"v1": OLD}, passThrough=["id", "shop"])
         fields = [{"id": "c-17", "shop": "007"}, {"id": 2**53 + 1, "shop": 7}, {"id": None, "shop": None}, {"id": True}]
 
         def responses():
@@ -411,7 +413,7 @@ class PassThrough(unittest.TestCase):
         self.assertEqual((status, json.loads(text)), (200, {"predictions": ["hi"]}))
 
     def test_a_null_comes_back_as_null_and_wrong_positions_are_refused(self):
-        create("gaps", {"v1": OLD}, keep=["id"])
+        create("gaps", {"v1": OLD}, passThrough=["id"])
         with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
             json.dump([{"age": 1, "income": 2, "id": value} for value in (0, None)], file)
             file.flush()
@@ -425,7 +427,7 @@ class PassThrough(unittest.TestCase):
 
     def test_fields_are_logged_apart_from_the_inputs_under_the_same_rules(self):
         capture = {"drop": ["SSN"], "hash": ["email"]}
-        said = create("logged", {"v1": OLD, "v2": OLD}, keep=["id", "email", "ssn", "shop"], capture=capture)
+        said = create("logged", {"v1": OLD, "v2": OLD}, passThrough=["id", "email", "ssn", "shop"], capture=capture)
         self.assertNotIn("fits no input", said)
         extra = {"id": ["a", "b"], "email": ["x@example.org"] * 2, "ssn": ["1", "2"], "shop": "north"}
         status, outputs = predict(first, "logged", {"age": [1, 2], "income": [1, 1], **extra})
@@ -448,7 +450,7 @@ class PassThrough(unittest.TestCase):
 
     def test_forget_finds_hashed_fields_that_are_named_like_words_of_sql(self):
         fields = ["user", "current_user", "current_date", "account"]
-        create("people", {"v1": OLD}, keep=fields, capture={"hash": fields})
+        create("people", {"v1": OLD}, passThrough=fields, capture={"hash": fields})
         conditions = {
             "A": "kept.user = 'A'",
             "B": "parameters.user = 'B'",

@@ -161,7 +161,7 @@ def predict(rows):
 
         onnx = self.file(self.folder / "sum.onnx", sum_of("visits"))
         versions = {"v1": {"artifact": onnx}, "v2": {"artifact": onnx, "threads": 2}}
-        self.apply("Model", "risk", versions=versions, route={"v1": "100%"}, keep=["customer", "ward"], capture={})
+        self.apply("Model", "risk", versions=versions, route={"v1": "100%"}, passThrough=["customer", "ward"], capture={})
         self.apply("Model", "shop", versions={"v1": {"artifact": onnx}}, capture={})
         stored = lambda: listed(json.loads(self.first.run("get", "versions", "-o", "json")))
         eventually("both nodes have every version", lambda: all(len(one["loaded_on"]) == 2 for one in stored()))

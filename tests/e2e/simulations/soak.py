@@ -59,7 +59,7 @@ def declare(node, redis, folder):
     (folder / "2.onnx").write_bytes(sum_of("x"))
     versions = {f"v{number}": {"artifact": folder / f"{number}.onnx"} for number in (1, 2)}
     spec = {"versions": versions, "route": {"v1": "100%"}, "shadows": [{"version": "v2", "comparison": "exact"}]}
-    spec |= {"keep": ["region"], "inputs": {"y": {"lookup": "customers"}}, "capture": {"retention": "1m"}}
+    spec |= {"passThrough": ["region"], "inputs": {"y": {"lookup": "customers"}}, "capture": {"retention": "1m"}}
     node.apply("Model", "soak", spec | {"quality": {"labels": "feedback", "score": "score", "segments": ["region"]}})
     (folder / "training.csv").write_text("x,y\n" + "".join(f"{n / 400},{n % 10 / 20}\n" for n in range(200)))
     node.run("drift", "soak", "--reference", folder / "training.csv")

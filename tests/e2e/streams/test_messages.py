@@ -102,7 +102,7 @@ class Messages(unittest.TestCase):
         (folder / "untidy").mkdir()
         (folder / "untidy/model.py").write_text(MODEL)
         node.run("model", "push", "untidy", folder / "untidy", "--label", "v1", "--max-batch", 16)
-        node.apply("Model", "untidy", {"keep": ["number", "way", "customer_id"], "capture": {"hash": ["plan"]}})
+        node.apply("Model", "untidy", {"passThrough": ["number", "way", "customer_id"], "capture": {"hash": ["plan"]}})
         draw, found = random.Random(7), {}
         ways = {
             "requests": self.as_requests,

@@ -47,8 +47,8 @@ kind: Model
 metadata: {{ name: tiers }}
 spec:
   versions:
-    v1: {{ artefact: {MODELS}/digits-v2.onnx }}
-    v2: {{ artefact: {MODELS}/digits-wrong.onnx }}
+    v1: {{ artifact: {MODELS}/digits-v2.onnx }}
+    v2: {{ artifact: {MODELS}/digits-wrong.onnx }}
   route: {{ v1: 100% }}
   rules:
     - name: gold
@@ -157,7 +157,7 @@ class Streams(unittest.TestCase):
     def test_messages_bring_the_inputs_of_every_version_and_the_pass_through_fields(self):
         first.serve("wider", "v1", sum_of("age"))
         first.serve("wider", "v2", sum_of("age", "tenure"))
-        spec = {"route": {"v1": 60, "v2": 40}, "keep": ["id", "age"], "capture": {}}
+        spec = {"route": {"v1": 60, "v2": 40}, "passThrough": ["id", "age"], "capture": {}}
         manifest = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": "wider"}, "spec": spec}
         with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
             json.dump(manifest, file)

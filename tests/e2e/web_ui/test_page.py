@@ -31,8 +31,8 @@ kind: Model
 metadata: {{ name: eta }}
 spec:
   versions:
-    v4: {{ artefact: {MODELS}/digits-v2.onnx }}
-    v5: {{ artefact: {MODELS}/digits-broken.onnx }}
+    v4: {{ artifact: {MODELS}/digits-v2.onnx }}
+    v5: {{ artifact: {MODELS}/digits-broken.onnx }}
   route: {{ v4: 100% }}
   capture: {{}}
 ---
@@ -41,8 +41,8 @@ kind: Model
 metadata: {{ name: fraud }}
 spec:
   versions:
-    v8: {{ artefact: {MODELS}/digits-v1.onnx }}
-    v9: {{ artefact: {MODELS}/digits-v2.onnx }}
+    v8: {{ artifact: {MODELS}/digits-v1.onnx }}
+    v9: {{ artifact: {MODELS}/digits-v2.onnx }}
   route: {{ v8: 100% }}
 ---
 apiVersion: starling/v1

@@ -36,7 +36,7 @@ apiVersion: starling/v1
 kind: Model
 metadata: {{ name: {NAME} }}
 spec:
-  versions: {{ {LABEL}: {{ artefact: FOLDER/odd.onnx }}, next: {{ artefact: FOLDER/odd.onnx }} }}
+  versions: {{ {LABEL}: {{ artifact: FOLDER/odd.onnx }}, next: {{ artifact: FOLDER/odd.onnx }} }}
   route: {{ {LABEL}: 100% }}
   capture: {{}}
 ---
@@ -68,20 +68,20 @@ apiVersion: starling/v1
 kind: Model
 metadata: {{ name: many }}
 spec:
-  versions: {{ {", ".join(f"v{number}: {{ artefact: {ROOT}/tests/models/tiny/tiny.onnx }}" for number in range(1, VERSIONS + 1))} }}
+  versions: {{ {", ".join(f"v{number}: {{ artifact: {ROOT}/tests/models/tiny/tiny.onnx }}" for number in range(1, VERSIONS + 1))} }}
   route: {{ v1: 100% }}
 """
 WATCHED = f"""
 apiVersion: starling/v1
 kind: Model
 metadata: {{ name: eta }}
-spec: {{ versions: {{ v4: {{ artefact: {MODELS}/digits-v1.onnx }} }}, route: {{ v4: 100% }} }}
+spec: {{ versions: {{ v4: {{ artifact: {MODELS}/digits-v1.onnx }} }}, route: {{ v4: 100% }} }}
 ---
 apiVersion: starling/v1
 kind: Model
 metadata: {{ name: fraud }}
 spec:
-  versions: {{ v8: {{ artefact: {MODELS}/digits-v1.onnx }}, v9: {{ artefact: {MODELS}/digits-v2.onnx }} }}
+  versions: {{ v8: {{ artifact: {MODELS}/digits-v1.onnx }}, v9: {{ artifact: {MODELS}/digits-v2.onnx }} }}
   route: {{ v8: 100% }}
 ---
 apiVersion: starling/v1

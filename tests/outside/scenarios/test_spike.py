@@ -179,7 +179,7 @@ class Spike(unittest.TestCase):
 
     def test_a_logged_prediction_is_explained(self):
         self.predict("explained", [{"a": 1, "b": 2}] * 20)
-        self.busy.apply("Model", "explained", {"factors": {"top": 2, "background": "SELECT * FROM explained"}})
+        self.busy.apply("Model", "explained", {"explanations": {"top": 2, "background": "SELECT * FROM explained"}})
         eventually("the background data is sampled", lambda: "ready" in self.quiet.run("get", "factors"))
         decision = self.predict("explained", {"a": 8, "b": 5})
         [row] = json.loads(self.busy.run("explain", decision, "--factors", "-o", "json"))["factors"]["rows"]

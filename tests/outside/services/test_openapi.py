@@ -83,7 +83,12 @@ def setUpModule():
     node.serve("types", "v1", identity([(name, f"{name}_out", kind, [-1, 2]) for name, kind in kinds.items()]))
     node.serve("digits", "v1", MODELS / "digits-v1.onnx")
     node.serve("answers", "v1", ROOT / "tests/models/testdata/texts/relevance")
-    keep = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": "churn"}, "spec": {"keep": ["customer"]}}
+    keep = {
+        "apiVersion": "starling/v1",
+        "kind": "Model",
+        "metadata": {"name": "churn"},
+        "spec": {"passThrough": ["customer"]},
+    }
     (folder / "keep.yaml").write_text(json.dumps(keep))
     node.run("apply", "-f", folder / "keep.yaml")
 
@@ -147,7 +152,7 @@ class GeneratedClients(unittest.TestCase):
             "apiVersion": "starling/v1",
             "kind": "Model",
             "metadata": {"name": "echo"},
-            "spec": {"keep": ["customer"]},
+            "spec": {"passThrough": ["customer"]},
         }
         (folder / "echo.yaml").write_text(json.dumps(keep))
         node.run("apply", "-f", folder / "echo.yaml")

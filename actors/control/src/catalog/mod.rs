@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alias_is_stored_under_the_name_that_older_nodes_know() {
+    fn the_retention_of_a_capture_is_stored_as_keep() {
         let capture = |spec: Value| {
             let metadata = json!({ "name": "churn" });
             Document::read(

@@ -74,7 +74,7 @@ impl InferenceLogInner {
         let now = Timestamp::now().as_microsecond();
         let read = |model: &&str| {
             let capture = all_of::<Capture>(&state).find(|capture| capture.key.name.as_str() == *model);
-            let keep = capture.and_then(|capture| spec_of::<Capture>(capture)?.keep);
+            let keep = capture.and_then(|capture| spec_of::<Capture>(capture)?.retention);
             let kept_from = keep.map_or(i64::MIN, |keep| now.saturating_sub(micros(keep.0)));
             // The model may have been logged before its present `Capture` was created, at the Raft log index `uid`.
             let earlier = state.members.handovers.logging_since().find(|(name, _)| name.as_str() == *model);

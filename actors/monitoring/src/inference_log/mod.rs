@@ -47,7 +47,6 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_domain::handover::LOGGING_KIND;
 use starling_domain::{PartsPerMillion, State};
-use starling_resources::aliases::with_aliases;
 use starling_resources::duration::ManifestDuration;
 use starling_resources::signals::Unit;
 use starling_resources::{FieldError, Kind, Subject};
@@ -62,7 +61,6 @@ pub(crate) const INTERVALS_AFTER_FAILURE: u32 = 5;
 /// Inference logging: which predictions of a model are logged. The resource has the name of its model.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-#[schemars(transform = with_aliases)]
 pub struct Capture {
     /// Share of the predictions to log, such as `1%`. They are sampled by prediction id, so feedback can be
     /// joined to them.
@@ -78,9 +76,9 @@ pub struct Capture {
     /// Log the routing key too.
     #[serde(default)]
     pub key: Option<Key>,
-    /// Retention: how long rows are kept, such as `90d`. Default: until they are deleted.
-    #[serde(default, alias = "retention")]
-    pub keep: Option<ManifestDuration>,
+    /// How long rows are kept, such as `90d`. Default: until they are deleted.
+    #[serde(default, alias = "keep")]
+    pub retention: Option<ManifestDuration>,
     /// Fail a request if its prediction cannot be logged.
     #[serde(default)]
     pub audit: Option<Audit>,
@@ -135,7 +133,6 @@ impl Capture {
 impl Kind for Capture {
     const NAME: &'static str = LOGGING_KIND;
     const PLURAL: &'static str = "captures";
-    const ALIASED: &'static [&'static str] = &["keep"];
 
     fn check(&self) -> Result<(), FieldError> {
         let sampled = self.sampled().map_err(|problem| FieldError::new("spec.sample", problem))?;
@@ -156,7 +153,7 @@ impl Kind for Capture {
 
     /// For example `1% for 90d`. With `audit`, the summary adds that a request gets no answer unless it is logged.
     fn summary(&self) -> String {
-        let keep = self.keep.map(|keep| format!(" for {keep}")).unwrap_or_default();
+        let keep = self.retention.map(|keep| format!(" for {keep}")).unwrap_or_default();
         let audit = if self.audit.is_some() { ", or no answer" } else { "" };
         format!("{}{keep}{audit}", self.sample)
     }

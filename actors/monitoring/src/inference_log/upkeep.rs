@@ -290,7 +290,7 @@ fn cutoffs(state: &State, now: WallTime) -> Cutoffs {
         let keep = starling_timing::as_micros(keep.0);
         now.as_unix_micros().saturating_sub(keep).cast_signed()
     };
-    captures(state).map(|(model, capture)| (model, capture.keep.map(before))).collect()
+    captures(state).map(|(model, capture)| (model, capture.retention.map(before))).collect()
 }
 
 #[cfg(test)]

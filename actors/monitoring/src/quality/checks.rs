@@ -58,7 +58,7 @@ impl Quality {
             let problem = "needs inference logging; add `capture: {}` to the model's manifest";
             return Err(FieldError::new("quality", problem));
         };
-        if let Some(retention) = capture.keep
+        if let Some(retention) = capture.retention
             && let Some(after) = self.after
             && retention.0 <= after.0
         {

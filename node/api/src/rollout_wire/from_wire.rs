@@ -142,7 +142,7 @@ fn ab_test(plan: &wire::AbTestStrategy) -> WireResult<Experiment<WireVersion>> {
             wire::Correction::BenjaminiHochberg => Correction::BenjaminiHochberg,
         },
         decide_automatically: plan.decide_automatically,
-        enrolment: ppm(&format!("{PATH}.enrolment"), plan.enrolment_ppm)?,
+        enrolment: ppm(&format!("{PATH}.enrollment"), plan.enrolment_ppm)?,
         min_rewards: plan.min_rewards,
         max_duration: Millis(plan.max_duration_ms),
         guardrails: plan.guardrails.iter().enumerate().map(guardrail).collect::<WireResult<_>>()?,
@@ -201,7 +201,7 @@ fn bandit(plan: &wire::BanditStrategy) -> WireResult<Bandit<WireVersion>> {
         floor: ppm(&format!("{PATH}.floor"), plan.floor_ppm)?,
         half_life: (plan.half_life_ms > 0).then_some(Millis(plan.half_life_ms)),
         publish_every: Millis(plan.publish_every_ms),
-        enrolment: ppm(&format!("{PATH}.enrolment"), plan.enrolment_ppm)?,
+        enrolment: ppm(&format!("{PATH}.enrollment"), plan.enrolment_ppm)?,
         stop,
     })
 }

@@ -24,7 +24,6 @@ use serde::Deserialize;
 use starling_connectors::remotes::Remote;
 use starling_domain::models;
 use starling_proto::admin::{BatchingSettings, DeviceKind, InstanceMode, VersionSettings};
-use starling_resources::aliases::with_aliases;
 use starling_resources::duration;
 use starling_resources::units::{format_bytes, parse_bytes};
 use starling_rollouts::manifest::values::{Keyword, Micros, Size, Words};
@@ -32,12 +31,12 @@ use starling_rollouts::manifest::values::{Keyword, Micros, Size, Words};
 /// The files and the settings of a version.
 #[derive(Debug, Clone, Default, Args, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-#[schemars(rename = "VersionForm", transform = with_aliases)]
+#[schemars(rename = "VersionForm")]
 #[command(next_help_heading = "Version settings (fixed once pushed; different settings need a new label)")]
 pub struct VersionSpec {
     /// The file or folder of the model, relative to this file; or a source such as mlflow:churn@champion
     #[arg(skip)]
-    #[serde(rename = "artefact", alias = "artifact", default)]
+    #[serde(default)]
     pub artifact: PathBuf,
     /// In place of an artifact: the service that serves this version, or the name of its `Remote` document
     #[arg(skip)]

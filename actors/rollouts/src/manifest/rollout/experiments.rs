@@ -13,7 +13,6 @@ use starling_domain::rollouts::spec::{
     Arm, Bandit, BanditPolicy, Correction, Experiment, Millis, Reward, StopRule, Strategy,
 };
 use starling_resources::FieldError;
-use starling_resources::aliases::with_aliases;
 use starling_resources::duration::ManifestDuration;
 
 use super::super::envelope::allow_keyword;
@@ -31,7 +30,6 @@ const DEFAULT_MAX_DURATION: Millis = Millis::from_secs(14 * 24 * 3_600);
 /// The weights are fixed, and the better arm wins.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-#[schemars(transform = with_aliases)]
 pub struct AbTest {
     arms: Arms,
     /// The reward that decides.
@@ -43,8 +41,8 @@ pub struct AbTest {
     /// Whether the winner is promoted automatically, or a user decides.
     decide: Option<Decide>,
     /// Share of the traffic that takes part. The rest goes to the stable version.
-    #[serde(alias = "enrollment")]
-    enrolment: Option<Portion>,
+    #[serde(alias = "enrolment")]
+    enrollment: Option<Portion>,
     /// How many rewards every arm needs before a decision. Default: 100.
     min_rewards: Option<Count>,
     /// The time after which the test ends without a winner. Default: 14d.
@@ -73,7 +71,6 @@ enum Decide {
 /// The weights follow the rewards.
 #[derive(Debug, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-#[schemars(transform = with_aliases)]
 pub struct BanditForm {
     arms: Arms,
     /// How weights follow rewards. Default: thompson.
@@ -87,8 +84,8 @@ pub struct BanditForm {
     /// Shortest time between two changes of the weights. Default: 10s.
     publish_every: Option<ManifestDuration>,
     /// Share of the traffic that takes part. The rest goes to the stable version.
-    #[serde(alias = "enrollment")]
-    enrolment: Option<Portion>,
+    #[serde(alias = "enrolment")]
+    enrollment: Option<Portion>,
     /// When the best arm gets all traffic.
     #[serde(default, deserialize_with = "present")]
     stop: Option<Stop>,
@@ -158,7 +155,7 @@ impl AbTest {
             alpha: alpha_or_default(self.alpha),
             correction: self.correction.map_or(Correction::Holm, |word| word.0),
             decide_automatically: self.decide != Some(Decide::Manual),
-            enrolment: portion_or_all(self.enrolment),
+            enrolment: portion_or_all(self.enrollment),
             min_rewards: self.min_rewards.map_or(DEFAULT_MIN_REWARDS, |count| count.0),
             max_duration: self.max_duration.map_or(DEFAULT_MAX_DURATION, millis),
             guardrails: at("guardrails", each(self.guardrails, guardrail))?,
@@ -175,7 +172,7 @@ impl BanditForm {
             floor: self.floor.map_or_else(|| percent(1), |floor| floor.0),
             half_life: self.half_life.map(millis),
             publish_every: self.publish_every.map_or(Millis(10_000), millis),
-            enrolment: portion_or_all(self.enrolment),
+            enrolment: portion_or_all(self.enrollment),
             stop: self.stop.map(|stop| stop.rule(&reward)),
             reward,
         }))

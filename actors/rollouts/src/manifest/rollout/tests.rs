@@ -305,7 +305,7 @@ fn an_a_b_test_with_everything_and_with_its_defaults() {
       alpha: 1%
       correction: benjaminiHochberg
       decide: manual
-      enrolment: 30%
+      enrollment: 30%
       minRewards: 500
       maxDuration: 7d
       guardrails:
@@ -491,7 +491,7 @@ fn mistakes_in_the_head_are_named() {
     assert_eq!(message(spec), "metadata: is missing; write `metadata: { name: digits }`");
     assert_eq!(
         message("metadata: { name: r }\nspc: {}"),
-        "spc: is not known here; expected one of apiVersion, kind, metadata, spec; did you mean 'spec'?"
+        "spc: is not known here; expected one of apiVersion, kind, metadata, spec, status; did you mean 'spec'?"
     );
     assert_eq!(
         message(&format!("metadata: {{}}\n{spec}")),

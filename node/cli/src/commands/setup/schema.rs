@@ -70,18 +70,17 @@ mod tests {
     }
 
     #[test]
-    fn aliases_are_described_and_versions_may_be_left_out() {
+    fn a_field_has_one_name_and_versions_may_be_left_out() {
         let all = schema(None).unwrap();
-        for (form, released, alias) in [
+        for (form, former, name) in [
             ("VersionForm", "artefact", "artifact"),
             ("AbTest", "enrolment", "enrollment"),
             ("BanditForm", "enrolment", "enrollment"),
             ("Capture", "keep", "retention"),
         ] {
             let form = &all["$defs"][form];
-            assert!(form["properties"][alias].is_object(), "{alias}");
-            assert_eq!(form["properties"][alias], form["properties"][released]);
-            assert_eq!(form["allOf"][0], json!({ "not": { "required": [released, alias] } }));
+            assert!(form["properties"][name].is_object(), "{name}");
+            assert!(form["properties"][former].is_null(), "{former}");
         }
         assert_eq!(all["$defs"]["VersionForm"]["required"], Value::Null);
         assert_eq!(all["$defs"]["ModelForm"]["required"], Value::Null);

@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use futures::StreamExt;
 use similar::TextDiff;
 use starling_api::client::connection::{Channel, new_request_id};
-use starling_monitoring::inference_log::Capture;
 use starling_proto::admin::resources_client::ResourcesClient;
 use starling_proto::admin::{PutResourceRequest, Resource};
 use starling_resources::model_env::Env;
-use starling_resources::{Document, Kind};
+use starling_resources::{Document, Kind, stored_form};
 use tonic::Status;
 
 use crate::resource::{all, resources};
@@ -124,14 +123,7 @@ fn named(what: &str, status: &Status) -> Status {
 
 fn difference(known: Option<&Resource>, document: &Document) -> String {
     let yaml = |json: &str| {
-        let mut value: Option<serde_json::Value> = serde_json::from_str(json).ok();
-        // A `Capture` document stores `retention` under its earlier name `keep`. The diff shows the current name.
-        let capture = value.as_mut().filter(|value| value["kind"] == Capture::NAME);
-        if let Some(spec) = capture.and_then(|capture| capture.get_mut("spec")?.as_object_mut())
-            && let Some(retention) = spec.remove("keep")
-        {
-            spec.insert("retention".to_owned(), retention);
-        }
+        let value = serde_json::from_str(json).ok().map(stored_form::to_manifest);
         value.and_then(|value| serde_saphyr::to_string(&value).ok()).unwrap_or_default()
     };
     let before = known.map(|known| yaml(&known.document)).unwrap_or_default();

@@ -35,19 +35,14 @@ use crate::packing::artifact::LocalArtifact;
 const MODEL_RESOURCE_FIELDS: &[(&str, &str, Option<&str>)] = &[
     ("capture", Capture::NAME, None),
     ("explanations", Factors::NAME, None),
-    ("factors", Factors::NAME, None),
     ("quality", Quality::NAME, None),
     ("passThrough", PassThrough::NAME, Some("fields")),
-    ("keep", PassThrough::NAME, Some("fields")),
     ("inputs", Inputs::NAME, None),
     ("rank", Ranking::NAME, None),
     ("envelope", Envelope::NAME, None),
     ("env", Env::NAME, None),
     ("mlserver", MlServer::NAME, None),
 ];
-
-/// Fields of a model, each with its earlier name.
-const RENAMED: [(&str, &str); 2] = [("explanations", "factors"), ("passThrough", "keep")];
 
 pub enum ParsedManifest {
     Model(ModelManifest),
@@ -165,14 +160,6 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, 
         }
 
         let mut model = model::read(&document, &written, folder).map_err(invalid)?;
-        let has_both = |(name, earlier): &(&str, &str)| {
-            [name, earlier].iter().all(|field| !document["spec"][**field].is_null())
-        };
-        if let Some((name, earlier)) = RENAMED.into_iter().find(has_both) {
-            let problem = format!("has both `{name}` and `{earlier}`, two names of one field; remove one");
-            return Err(invalid(FieldError::new("spec", problem)));
-        }
-
         for &(field, kind, wrapper) in MODEL_RESOURCE_FIELDS {
             let declared = sibling_resource(&model.name, field, kind, wrapper, &document, &written);
             manifests.extend(declared.map_err(invalid)?.map(ParsedManifest::Declared));
@@ -353,8 +340,8 @@ mod tests {
     fn a_complete_manifest_is_read_in_its_own_order() {
         let manifests = parse_with_artifact(
             "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\nspec:\n  versions:\n    \
-             z: { artefact: ./a.onnx, batching: { maxBatch: 32, maxQueueDelay: 2ms }, instances: 2, maxRunTime: 10s }\n    \
-             a: { artefact: ./a.onnx }\n  route: { z: 90%, a: 10 }\n  placement: { replicas: 2, idle: 1h }\n",
+             z: { artifact: ./a.onnx, batching: { maxBatch: 32, maxQueueDelay: 2ms }, instances: 2, maxRunTime: 10s }\n    \
+             a: { artifact: ./a.onnx }\n  route: { z: 90%, a: 10 }\n  placement: { replicas: 2, idle: 1h }\n",
         )
         .unwrap();
         let manifest = &manifests[0];
@@ -375,7 +362,7 @@ mod tests {
     fn every_setting_of_a_version_can_be_written() {
         let manifests = parse_with_artifact(
             "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\nspec:\n  versions:\n    v1:\n      \
-             artefact: ./a.onnx\n      batching: { maxBatch: 32, maxQueueDelay: 2ms, oversize: refuse }\n      \
+             artifact: ./a.onnx\n      batching: { maxBatch: 32, maxQueueDelay: 2ms, oversize: refuse }\n      \
              mode: local\n      device: cpu\n      instances: 2\n      threads: 3\n      spinning: true\n      \
              maxQueue: 7\n      queueTimeout: 250ms\n      maxRunTime: 10s\n      \
              priorities: { levels: 3, default: 2 }\n      maxMemory: 2GiB\n      quiet: true\n",
@@ -409,7 +396,7 @@ mod tests {
     fn texts_are_taken_as_they_are_written_and_numbers_as_numbers() {
         let manifests = parse_with_artifact(
             "apiVersion: starling/v1\nkind: Model\nmetadata: { name: no }\nspec:\n  versions:\n    \
-             1.10: { artefact: a.onnx, threads: 1_0, quiet: yes }\n  route: { 1.10: 100.0 }\n  rules:\n    \
+             1.10: { artifact: a.onnx, threads: 1_0, quiet: yes }\n  route: { 1.10: 100.0 }\n  rules:\n    \
              - { name: 2026.10, when: [{ parameter: country, in: [SE, NO, 7] }], version: 1.10 }\n",
         )
         .unwrap();
@@ -436,7 +423,7 @@ mod tests {
     fn weights_may_be_decimals() {
         let manifests = parse_with_artifact(
             "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\nspec:\n  versions:\n    \
-             v1: { artefact: a.onnx }\n  route: { v3: 0.5, v1: 99.5 }\n",
+             v1: { artifact: a.onnx }\n  route: { v3: 0.5, v1: 99.5 }\n",
         )
         .unwrap();
         let weights = manifests[0].route.as_ref().unwrap();
@@ -447,7 +434,7 @@ mod tests {
 
     #[test]
     fn several_documents_are_several_models() {
-        let one = "apiVersion: starling/v1\nkind: Model\nmetadata: { name: NAME }\nspec:\n  versions:\n    v1: { artefact: a.onnx }\n";
+        let one = "apiVersion: starling/v1\nkind: Model\nmetadata: { name: NAME }\nspec:\n  versions:\n    v1: { artifact: a.onnx }\n";
         let text = format!("{}---\n{}", one.replace("NAME", "a"), one.replace("NAME", "b"));
         let names: Vec<String> =
             parse_with_artifact(&text).unwrap().into_iter().map(|manifest| manifest.name).collect();
@@ -456,7 +443,7 @@ mod tests {
 
     #[test]
     fn models_and_rollouts_may_stand_in_one_file_and_mistakes_keep_their_lines() {
-        let model = "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\nspec:\n  versions:\n    v1: { artefact: a.onnx }\n";
+        let model = "apiVersion: starling/v1\nkind: Model\nmetadata: { name: digits }\nspec:\n  versions:\n    v1: { artifact: a.onnx }\n";
         let rollout = "apiVersion: starling/v1\nkind: Rollout\nmetadata: { name: r }\nspec: { model: digits, to: v2, strategy: { shadow: {} } }\n";
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("a.onnx"), b"\x08\x08").unwrap();
@@ -471,7 +458,7 @@ mod tests {
             })
             .collect();
         assert_eq!(kinds, ["model", "rollout", "model"]);
-        let reason = refusal(&format!("{rollout}---\n{}", model.replace("artefact", "artifcat")));
+        let reason = refusal(&format!("{rollout}---\n{}", model.replace("artifact", "artifcat")));
         let expected = "m.yaml: line 11: spec.versions.v1.artifcat: is not known here";
         assert!(reason.starts_with(expected), "{reason}");
     }
@@ -487,14 +474,14 @@ mod tests {
             ("apiVersion: starling/v1\n", "kind: is missing; write one of Model, Rollout"),
             (&with("  versions: { v1: {} }\n"), "spec.versions.v1.artifact: is missing; write `artifact: "),
             (
-                &with("  versions: { v1: { artefact: a.onnx, artifact: a.onnx } }\n"),
-                "line 5: spec.versions.v1: has both `artifact` and `artefact`",
+                &with("  versions: { v1: { artefact: a.onnx } }\n"),
+                "line 5: spec.versions.v1.artefact: `artefact` is now `artifact`",
             ),
-            (&with("  keep: [id, ID]\n"), "line 5: spec.keep[1]: 'ID' is there twice"),
+            (&with("  keep: [id]\n"), "line 5: spec.keep: `keep` is now `passThrough`"),
             (&with("  keepVersions: 1\n"), "line 5: spec.keepVersions: is 1 and must be from 2 to 999"),
             (&with("  passThrough: [id, ID]\n"), "line 5: spec.passThrough[1]: 'ID' is there twice"),
-            (&with("  explanations: {}\n  factors: {}\n"), "spec: has both `explanations` and `factors`"),
-            (&with("  keep: 90d\n"), "line 5: spec.keep: "),
+            (&with("  factors: {}\n"), "line 5: spec.factors: `factors` is now `explanations`"),
+            (&with("  capture: { for: 1d }\n"), "expected one of sample, drop, hash, key, retention, audit"),
             (
                 &with("  capture: { keep: 1d, retention: 2d }\n"),
                 "spec.capture: has both `retention` and `keep`",
@@ -503,47 +490,47 @@ mod tests {
                 "apiVersion: starling/v1\nkind: Rolout\n",
                 "line 2: kind: is 'Rolout'; this binary knows Model, Rollout, Contact, Alert, Silence, Job, Token, Capture, Factors, Quality, Automation, Template, PassThrough, DriftReference, Lookup, Inputs, Remote, Ranking, VersionRetention, Envelope, Team, Env, MlServer; did you mean 'Rollout'?",
             ),
-            (&with("  versions: { v1: { artefact: a.onnx } }\n  route: { v1: 90% }\n"), "sum to 90%"),
-            (&with("  versions: { v1: { artefact: missing.onnx } }\n"), "missing.onnx cannot be read"),
+            (&with("  versions: { v1: { artifact: a.onnx } }\n  route: { v1: 90% }\n"), "sum to 90%"),
+            (&with("  versions: { v1: { artifact: missing.onnx } }\n"), "missing.onnx cannot be read"),
             (
-                &with("  versions: { v1: { artefact: a.onnx, batchin: {} } }\n"),
+                &with("  versions: { v1: { artifact: a.onnx, batchin: {} } }\n"),
                 "m.yaml: line 5: spec.versions.v1.batchin: is not",
             ),
-            (&with("  versions: { v1: { artefact: a.onnx, batchin: {} } }\n"), "did you mean 'batching'?"),
-            (&with("  versions: { v1: { artefact: a.onnx, mode: locl } }\n"), "did you mean 'local'?"),
+            (&with("  versions: { v1: { artifact: a.onnx, batchin: {} } }\n"), "did you mean 'batching'?"),
+            (&with("  versions: { v1: { artifact: a.onnx, mode: locl } }\n"), "did you mean 'local'?"),
             (
-                &with("  versions: { v1: { artefact: a.onnx, priorities: { level: 3 } } }\n"),
+                &with("  versions: { v1: { artifact: a.onnx, priorities: { level: 3 } } }\n"),
                 "did you mean 'levels'?",
             ),
             (
-                &with("  versions: { v1: { artefact: a.onnx, priorities: { levels: 3, default: 4 } } }\n"),
+                &with("  versions: { v1: { artifact: a.onnx, priorities: { levels: 3, default: 4 } } }\n"),
                 "spec.versions.v1: the default priority level is 4, of 3 levels",
             ),
-            (&with("  versions: { 12: { artefact: a.onnx } }\n"), "digits only"),
+            (&with("  versions: { 12: { artifact: a.onnx } }\n"), "digits only"),
             (
-                &with("  versions: { v1: { artefact: a.onnx, maxRunTime: soon } }\n"),
+                &with("  versions: { v1: { artifact: a.onnx, maxRunTime: soon } }\n"),
                 "spec.versions.v1.maxRunTime: 'soon' is not a duration",
             ),
             (&with("  versions: [a.onnx]\n"), "spec.versions: is a list and must be an object"),
             (&with("  versions: { v1: a.onnx }\n"), "spec.versions.v1: is 'a.onnx' and must be an object"),
             (
-                &with("  versions: { v1: { artefact: a.onnx, instances: two } }\n"),
+                &with("  versions: { v1: { artifact: a.onnx, instances: two } }\n"),
                 "spec.versions.v1.instances: is 'two' and must be a whole number such as 1000",
             ),
             (
-                &with("  versions: { v1: { artefact: a.onnx, batching: { maxQueueDelay: 2 } } }\n"),
+                &with("  versions: { v1: { artifact: a.onnx, batching: { maxQueueDelay: 2 } } }\n"),
                 "spec.versions.v1.batching.maxQueueDelay: '2' is not a duration such as 500us, 2ms or 10s",
             ),
             (
-                &with("  versions: { v1: { artefact: a.onnx } }\n  route: v1\n"),
+                &with("  versions: { v1: { artifact: a.onnx } }\n  route: v1\n"),
                 "spec.route: is 'v1' and must be an object",
             ),
             (
-                &with("  versions: { v1: { artefact: a.onnx } }\n  route: { v1: all }\n"),
+                &with("  versions: { v1: { artifact: a.onnx } }\n  route: { v1: all }\n"),
                 "spec.route.v1: 'all' is not a percentage",
             ),
             (
-                &with("  versions: { v1: { artefact: a.onnx } }\n  placement: 3\n"),
+                &with("  versions: { v1: { artifact: a.onnx } }\n  placement: 3\n"),
                 "spec.placement: is 3 and must be an object",
             ),
         ];

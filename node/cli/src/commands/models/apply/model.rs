@@ -59,19 +59,11 @@ pub struct ModelForm {
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Factors>")]
     explanations: Option<IgnoredAny>,
-    /// The earlier name of `explanations`.
-    #[expect(dead_code, reason = "read as a document of its own")]
-    #[schemars(with = "Option<Factors>")]
-    factors: Option<IgnoredAny>,
     /// Pass-through fields, such as `[customer_id]`. They are returned with the response and logged with each row.
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Vec<String>>")]
     #[serde(rename = "passThrough")]
     pass_through: Option<IgnoredAny>,
-    /// The earlier name of `passThrough`.
-    #[expect(dead_code, reason = "read as a document of its own")]
-    #[schemars(with = "Option<Vec<String>>")]
-    keep: Option<IgnoredAny>,
     /// Inputs that come from feature stores, by name.
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Inputs>")]
