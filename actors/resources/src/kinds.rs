@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling_domain::codec::FEATURE_LEVEL_MIN;
+use starling_domain::model_settings::ModelSetting;
 use starling_domain::{FeatureLevel, KindName, Resource, State};
 
 use super::document::{API_VERSION, Manifest, Metadata};
@@ -97,6 +98,16 @@ impl KindInfo {
             subject: subject::<K>,
             schema: schema::<K>,
         }
+    }
+
+    /// The field of a model's manifest that declares resources of this kind, if there is one.
+    pub fn model_field(&self) -> Option<&'static str> {
+        ModelSetting::from_kind(self.name).map(|setting| setting.field)
+    }
+
+    /// The word for the list of all resources of this kind, as in `starling get contacts`.
+    pub fn list_name(&self) -> &'static str {
+        self.model_field().unwrap_or(self.plural)
     }
 
     /// Returns the schema of whole manifests of this kind.

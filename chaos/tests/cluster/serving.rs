@@ -234,9 +234,9 @@ async fn a_push_explains_unbatched_requests_and_accepts_an_override() -> Result<
     for (further, reported) in [
         (
             ["--label", "v1"].as_slice(),
-            "warning: lookup v1: requests run one by one, because no trial could show",
+            "note: for more speed, set a max_batch above 1; without it, requests run one by one, because no trial",
         ),
-        (&["--label", "v2", "--max-batch", "8"], "warning: lookup v2: requests share runs because max_batch"),
+        (&["--label", "v2", "--max-batch", "8"], "note: lookup v2: requests share runs because max_batch"),
     ] {
         let args: Vec<&str> = push.iter().map(String::as_str).chain(further.iter().copied()).collect();
         let (code, text) = run_to_end(&site, &args, HANG_LIMIT).await?;

@@ -13,6 +13,7 @@ pub mod decision;
 pub mod handover;
 pub mod identifiers;
 pub mod members;
+pub mod model_settings;
 pub mod models;
 pub mod ownership;
 pub mod placement;

@@ -177,7 +177,7 @@ pub enum Rejection {
         field: String,
         problem: SpecProblem,
     },
-    #[error("{0} is not found; `starling get {kind}` lists what there is", kind = .0.kind.as_str().to_ascii_lowercase())]
+    #[error("{0} is not found; `starling get {kind}` lists what there is", kind = .0.kind.label())]
     UnknownResource(ResourceKey),
     #[error(
         "{key} {}: somebody changed it in between; look at it with `starling get`, and apply again",

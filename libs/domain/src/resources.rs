@@ -14,6 +14,7 @@ use super::{EntryContext, Event, FeatureLevel, KindName, LogIndex, LogTime, Reje
 use sha2::{Digest, Sha256};
 
 use crate::codec::{Decode, Encode};
+use crate::model_settings::kind_label;
 
 pub const RESOURCES_SINCE: FeatureLevel = FeatureLevel::new(8);
 pub const DOCUMENT_BYTES_MAX: usize = 64 << 10;
@@ -39,10 +40,17 @@ pub struct ResourceKey {
     pub name: ResourceName,
 }
 
+impl KindName {
+    /// See [`kind_label`].
+    pub fn label(&self) -> String {
+        kind_label(self.as_str())
+    }
+}
+
 /// Writes for example `contact 'ops'`.
 impl fmt::Display for ResourceKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} '{}'", self.kind.as_str().to_ascii_lowercase(), self.name)
+        write!(f, "{} '{}'", self.kind.label(), self.name)
     }
 }
 

@@ -5,12 +5,14 @@ use clap::Args;
 use serde_json::{Value, json};
 use starling_api::client::connection::{Channel, connect, new_request_id};
 use starling_connectors::contacts::last_delivery::state_text;
+use starling_domain::model_settings::kind_label;
 use starling_proto::admin::resources_client::ResourcesClient;
 use starling_proto::admin::{
     DeleteResourceRequest, GetResourceRequest, ListResourcesRequest, Resource, ResourceDetail,
     WatchResourcesRequest,
 };
 use starling_resources::KindInfo;
+use starling_resources::stored_form::to_manifest;
 
 use super::CliError;
 use super::output::{self, OutputFormat};
@@ -46,7 +48,7 @@ pub async fn resources(server: &str) -> Result<ResourcesClient<Channel>, CliErro
 pub async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {
     let DeleteArgs { kind, name, dry_run } = args;
     let Listing::Resources(kind) = kind else { return model::delete_model(server, name, dry_run).await };
-    let what = format!("{} {name}", kind.name.to_lowercase());
+    let what = format!("{} {name}", kind_label(kind.name));
     let request = DeleteResourceRequest {
         kind: kind.name.to_owned(),
         name,
@@ -71,8 +73,13 @@ pub async fn list(
 ) -> Result<(), CliError> {
     let has_name = name.is_some();
     let found = one_or_all(server, kind, name, stale).await?;
+    // JSON is for programs, and has the stored kinds and keys.
+    let print = |resource: &Resource| match format {
+        OutputFormat::Yaml => output::print_document(format, &to_manifest(document(resource))),
+        _ => output::print_document(format, &document(resource)),
+    };
     if let (true, [resource], OutputFormat::Json | OutputFormat::Yaml) = (has_name, &found[..], format) {
-        return output::print_document(format, &document(resource));
+        return print(resource);
     }
 
     match format {
@@ -80,7 +87,7 @@ pub async fn list(
         OutputFormat::Yaml => {
             for resource in &found {
                 output::print_line("---")?;
-                output::print_document(format, &document(resource))?;
+                print(resource)?;
             }
             Ok(())
         }
@@ -152,7 +159,7 @@ pub async fn watch(server: &str, kind: &KindInfo, name: Option<String>) -> Resul
             }
             other => other.to_owned(),
         };
-        let kind = change.kind.to_lowercase();
+        let kind = kind_label(&change.kind);
         output::print_line(&format!("{:>8} {kind} {}: {happened}", change.log_index, change.name))?;
     }
     Ok(())

@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 use serde_json::Value;
+use starling_resources::stored_form::to_manifest;
 
 use super::parts::command;
 use super::view::PageContext;
@@ -37,7 +38,7 @@ pub(super) fn text(document: &str, is_json: bool) -> String {
     let written = if is_json {
         serde_json::to_string_pretty(&document).ok()
     } else {
-        serde_saphyr::to_string(&document).ok()
+        serde_saphyr::to_string(&to_manifest(document)).ok()
     };
     written.unwrap_or_default().trim_end().to_owned()
 }

@@ -36,7 +36,10 @@ async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restar
     assert!(before.index >= written.log_index);
     let events = node.history().await.records;
     let kinds: Vec<&str> = events.iter().map(|record| record.event.kind()).collect();
-    assert_eq!(kinds, ["ClusterFounded", "FeatureLevelRaised", "NodeJoined", "CheckpointTaken"]);
+    assert_eq!(
+        kinds,
+        ["ClusterFounded", "FeatureLevelRaised", "NodeJoined", "FeatureLevelRaised", "CheckpointTaken"]
+    );
     node.cluster.shutdown(Duration::from_secs(5)).await;
 
     let node = TestNode::start(dir.path(), &[]).await;
@@ -55,7 +58,10 @@ async fn a_node_alone_founds_a_cluster_and_finds_everything_again_after_a_restar
     .await;
     let events = node.history().await.records;
     let kinds: Vec<&str> = events.iter().map(|record| record.event.kind()).collect();
-    assert_eq!(kinds[..4], ["ClusterFounded", "FeatureLevelRaised", "NodeJoined", "CheckpointTaken"]);
+    assert_eq!(
+        kinds[..5],
+        ["ClusterFounded", "FeatureLevelRaised", "NodeJoined", "FeatureLevelRaised", "CheckpointTaken"]
+    );
     node.cluster.shutdown(Duration::from_secs(5)).await;
 }
 

@@ -158,10 +158,6 @@ class Import(unittest.TestCase):
     def test_a_folder_without_settings_is_wrong_usage(self):
         self.assertEqual(node.attempt("model", "import-mlserver", write("empty/notes.txt", "")).returncode, 2)
 
-    def test_a_push_names_the_settings_that_it_does_not_use(self):
-        pushed = node.attempt("model", "push", "bare", saved("bare"))
-        self.assertEqual(pushed.stderr.count("import-mlserver"), 1, pushed.stderr)
-
     def test_a_model_may_change_its_working_folder(self):
         write("moved/inner/factor.txt", "3")
         code = "import os\nos.chdir('inner')\nsample = {'x': [1.0]}\n"

@@ -51,9 +51,11 @@ pub const KINDS: &[KindInfo] = &[
     KindInfo::new::<MlServer>(),
 ];
 
-/// Finds a kind by a name such as `Contact`, `contact` or `contacts`.
+/// Finds a kind by a name such as `Contact`, `contact` or `contacts`, or by its field in a model's manifest.
 pub fn find_kind(name: &str) -> Option<&'static KindInfo> {
-    KINDS.iter().find(|kind| kind.name.eq_ignore_ascii_case(name) || kind.plural == name)
+    KINDS
+        .iter()
+        .find(|kind| kind.name.eq_ignore_ascii_case(name) || [kind.plural, kind.list_name()].contains(&name))
 }
 
 /// Returns what a resource is about, such as a model; `None` for a kind that this binary does not know. `document` is
@@ -121,6 +123,13 @@ mod tests {
             r#"{"apiVersion":"starling/v1","kind":"Contact","metadata":{"labels":{"team":"search"},"name":"ops"},"spec":{"slack":{"url":{"env":"SLACK_URL"}}}}"#
         );
         assert_eq!((read.key.to_string(), read.summary), ("contact 'ops'".to_owned(), "slack".to_owned()));
+    }
+
+    #[test]
+    fn each_setting_of_a_model_has_a_kind() {
+        for setting in starling_domain::model_settings::MODEL_SETTINGS {
+            assert_eq!(find_kind(setting.field).map(|kind| kind.name), Some(setting.kind));
+        }
     }
 
     #[test]

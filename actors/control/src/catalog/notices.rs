@@ -70,8 +70,7 @@ pub fn on_delete(key: &ResourceKey, state: &State) -> Option<String> {
         .iter()
         .filter(|resource| resource.document.contains(contact) && is_named(&resource.document));
 
-    let resources = resources
-        .map(|resource| format!("{} {}", resource.key.kind.as_str().to_lowercase(), resource.key.name));
+    let resources = resources.map(|resource| format!("{} {}", resource.key.kind.label(), resource.key.name));
     let receiver = format!("{CONTACT}{contact}");
     let rollouts = state.rollouts.active().filter(|rollout| rollout.spec.webhooks.contains(&receiver));
     let users: Vec<String> =

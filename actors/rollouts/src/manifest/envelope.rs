@@ -2,7 +2,7 @@
 
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use starling_resources::document::API_VERSION;
 
@@ -18,6 +18,10 @@ struct Manifest<Spec> {
     kind: String,
     metadata: Metadata,
     spec: Spec,
+    /// The current state, as `starling get` prints it. Ignored by `starling apply`.
+    #[expect(dead_code, reason = "accepted so that the output of `starling get` can be applied")]
+    #[schemars(with = "Option<serde_json::Map<String, Value>>")]
+    status: Option<IgnoredAny>,
 }
 
 #[derive(Debug, Deserialize, JsonSchema)]

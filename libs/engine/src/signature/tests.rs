@@ -106,7 +106,7 @@ fn unproven_batching_is_used_only_if_the_settings_request_it_and_gets_a_notice()
     ] {
         let inspection = runtime().inspect(&model_file(name), &settings).unwrap();
         assert_eq!(inspection.signature.batchable, batchable, "{name}");
-        let notice = inspection.notice.unwrap();
+        let notice = if settings == declared { inspection.notice } else { inspection.speed_note }.unwrap();
         assert!(notice.contains(message), "{name}: {notice}");
     }
 }

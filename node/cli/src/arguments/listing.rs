@@ -5,8 +5,7 @@ use std::ffi::OsString;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use starling_control::catalog::{KINDS, find_kind};
-use starling_monitoring::explanations::Factors;
-use starling_resources::{Kind, KindInfo};
+use starling_resources::KindInfo;
 
 #[derive(Debug, Clone, Copy)]
 pub enum Listing {
@@ -30,9 +29,6 @@ const LISTING_NAMES: &[(&str, &str, Listing)] = &[
     ("decisions", "decision", Listing::Decisions),
 ];
 
-/// Plural and singular alias of the resource kind `Factors`. They are named after the manifest field that declares it.
-const EXPLANATIONS: [&str; 2] = ["explanations", "explanation"];
-
 /// Commands that take a kind and a name.
 const COMMANDS_WITH_KIND: [&str; 3] = ["get", "describe", "delete"];
 
@@ -46,17 +42,19 @@ pub fn deletable() -> impl TypedValueParser<Value = Listing> {
     kind_parser(&LISTING_NAMES[..1])
 }
 
-/// Accepts the built-in kinds in `words`, and all kinds of resources.
+/// Accepts the built-in kinds in `words`, and all kinds of resources. The settings of a model come last.
 fn kind_parser(words: &[(&'static str, &'static str, Listing)]) -> impl TypedValueParser<Value = Listing> {
     let words = words.iter().map(|(plural, singular, _)| PossibleValue::new(*plural).alias(*singular));
-    PossibleValuesParser::new(words.chain(KINDS.iter().map(possible_value)).collect::<Vec<_>>())
+    let mut kinds = Vec::from_iter(KINDS);
+    kinds.sort_by_key(|kind| kind.model_field().is_some());
+    PossibleValuesParser::new(words.chain(kinds.into_iter().map(possible_value)).collect::<Vec<_>>())
         .try_map(|word| listing_by_name(&word).ok_or("it is not a known kind"))
 }
 
 fn listing_by_name(word: &str) -> Option<Listing> {
-    let word = if EXPLANATIONS.contains(&word) { Factors::PLURAL } else { word };
     let known = LISTING_NAMES.iter().find(|(plural, singular, _)| [*plural, *singular].contains(&word));
-    known.map(|(_, _, listing)| *listing).or_else(|| find_kind(word).map(Listing::Resources))
+    let resources = || find_kind(word).or_else(|| find_kind(&format!("{word}s"))).map(Listing::Resources);
+    known.map(|(_, _, listing)| *listing).or_else(resources)
 }
 
 /// Turns `describe model/churn` into `describe model churn`. The first word is the name of the program.
@@ -82,10 +80,8 @@ pub fn split_kind_and_name(mut words: Vec<OsString>) -> Vec<OsString> {
 }
 
 fn possible_value(kind: &'static KindInfo) -> PossibleValue {
-    if kind.name == Factors::NAME {
-        return PossibleValue::new(EXPLANATIONS[0]).alias(EXPLANATIONS[1]).alias(kind.plural);
-    }
-    PossibleValue::new(kind.plural).alias(kind.name.to_lowercase())
+    let singular = kind.list_name().trim_end_matches('s');
+    PossibleValue::new(kind.list_name()).aliases([singular, kind.plural]).alias(kind.name.to_lowercase())
 }
 
 #[cfg(test)]
@@ -98,10 +94,7 @@ mod tests {
         for word in ["explanations", "explanation", "factors"] {
             let matches = command.clone().try_get_matches_from(["get", word]).unwrap();
             let listing = matches.get_one::<Listing>("what");
-            assert!(
-                matches!(listing, Some(Listing::Resources(kind)) if kind.name == Factors::NAME),
-                "{word}"
-            );
+            assert!(matches!(listing, Some(Listing::Resources(kind)) if kind.name == "Factors"), "{word}");
         }
     }
 

@@ -4,7 +4,8 @@
 use axum::extract::Path;
 use maud::{Markup, html};
 use starling_control::catalog::{KINDS, find_kind};
-use starling_resources::KindInfo;
+use starling_monitoring::inference_log::drift::drift_reference::DriftReference;
+use starling_resources::{Kind, KindInfo};
 use tonic::Status;
 
 use super::resources::{self, ALERTS, JOBS, ResourceRow};
@@ -74,8 +75,7 @@ pub(super) fn list_address(plural: &str, view: &PageContext) -> String {
 
 /// Whether resources of this kind are written as a field of a model, or belong to one of its versions.
 pub(super) fn is_part_of_model(plural: &str) -> bool {
-    ["captures", "driftreferences", "factors", "qualities", "inputs", "passthroughs", "versionretentions"]
-        .contains(&plural)
+    find_kind(plural).is_some_and(|kind| kind.model_field().is_some() || kind.name == DriftReference::NAME)
 }
 
 /// Tabs for the lists of the kinds that users write themselves. They are shown above a list, which may be
@@ -85,32 +85,37 @@ pub(super) fn kinds(selected_plural: &str, view: &PageContext) -> Markup {
         nav.choice.after aria-label="Kinds of resources" {
             @for kind in KINDS.iter().filter(|kind| kind.plural == selected_plural || !is_part_of_model(kind.plural)) {
                 a href=(list_address(kind.plural, view)) aria-current=[(kind.plural == selected_plural).then_some("page")] {
-                    (title(kind.plural))
+                    (title(kind))
                 }
             }
         }
     }
 }
 
-/// Such as `Contacts`.
-fn title(plural: &str) -> String {
-    let (first, rest) = plural.split_at(plural.len().min(1));
-    first.to_uppercase() + rest
+/// Such as `Contacts`. A setting of a model is spelled as in the manifest.
+fn title(kind: &KindInfo) -> String {
+    let (first, rest) = kind.plural.split_at(kind.plural.len().min(1));
+    kind.model_field().map_or_else(|| first.to_uppercase() + rest, str::to_owned)
 }
 
 fn show(kind: &KindInfo, declared: &[DeclaredResource], view: &PageContext) -> Markup {
     let create_command = match kind.plural {
         "silences" => "starling alert silence ALERT --for 1h".to_owned(),
         "tokens" => "starling token create NAME --role viewer".to_owned(),
+        _ if kind.model_field().is_some() => "starling apply -f model.yaml".to_owned(),
         _ => format!("starling apply -f {}.yaml", kind.name.to_lowercase()),
+    };
+    let empty_text = match kind.model_field() {
+        Some(field) => format!("No model has {field} yet."),
+        None => format!("There are no {} yet.", kind.plural),
     };
     html! {
         div.lead {
-            div { h1 { (title(kind.plural)) } (kinds(kind.plural, view)) }
-            (command(&format!("starling get {}", kind.plural)))
+            div { h1 { (title(kind)) } (kinds(kind.plural, view)) }
+            (command(&format!("starling get {}", kind.list_name())))
         }
         @if declared.is_empty() {
-            (empty_state(&format!("There are no {} yet.", kind.plural), &create_command))
+            (empty_state(&empty_text, &create_command))
         } @else {
             (TABLE.list(declared, view))
         }
@@ -124,7 +129,7 @@ pub(crate) async fn page(page_request: PageRequest, Path(kind): Path<String>) ->
         let document = resource.document.clone();
         (ResourceRow::new(resource, kind.plural), document)
     });
-    page_request.page(&title(kind.plural), &show(kind, &declared.collect::<Vec<_>>(), &page_request.view))
+    page_request.page(&title(kind), &show(kind, &declared.collect::<Vec<_>>(), &page_request.view))
 }
 
 #[cfg(test)]
@@ -171,7 +176,7 @@ mod tests {
         for kind in KINDS {
             let view = PageContext::for_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
             let page = show(kind, &[], &view).into_string();
-            assert!(page.contains(&format!("There are no {} yet.", kind.plural)), "{page}");
+            assert!(page.contains(&format!(" {} yet.", kind.list_name())), "{page}");
         }
         assert!(render("jobs", &json!({})).contains("<a href=\"../jobs/%3Cb%3E%26%22\">"));
     }

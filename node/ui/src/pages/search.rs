@@ -6,6 +6,7 @@ use maud::{Markup, html};
 use starling_control::catalog::{KINDS, find_kind};
 use starling_domain::decision::Decision;
 use starling_proto::admin::ListRequest;
+use starling_resources::KindInfo;
 
 use super::{documents, nodes, rollouts};
 use crate::admin_client::AdminApi;
@@ -32,13 +33,12 @@ async fn gather(api: &AdminApi) -> Vec<Destination> {
         tokio::join!(api.list_models(known), nodes::gather(api), rollouts::gather(api), resources,);
     let models = models.unwrap_or_default().models.into_iter().map(|model| ("models", model.name));
     let rollouts = rollouts.into_iter().flatten().map(|rollout| ("rollouts", rollout.name));
-    let resources = KINDS
-        .iter()
-        .zip(resources)
-        .flat_map(|(kind, all)| all.into_iter().flatten().map(move |resource| (kind.plural, resource.name)));
+    let resources = KINDS.iter().zip(resources).flat_map(|(kind, all)| {
+        all.into_iter().flatten().map(move |resource| (kind.list_name(), resource.name))
+    });
     let nodes = nodes.into_iter().flatten().map(|node| ("nodes", node.id));
     let pages =
-        PAGES.into_iter().chain(KINDS.iter().map(|kind| kind.plural)).map(|page| (PAGE, page.to_owned()));
+        PAGES.into_iter().chain(KINDS.iter().map(KindInfo::list_name)).map(|page| (PAGE, page.to_owned()));
     models.chain(rollouts).chain(resources).chain(nodes).chain(pages).collect()
 }
 
@@ -57,7 +57,7 @@ fn address(destination: &Destination, view: &PageContext) -> String {
 /// `model/eta`, returns only that one.
 fn find_destinations(mut destinations: Vec<Destination>, text: &str) -> Vec<Destination> {
     let named = text.parse().ok().and_then(|object| {
-        subject::page_of(&object).or_else(|| Some((find_kind(object.kind())?.plural, object.name())))
+        subject::page_of(&object).or_else(|| Some((find_kind(object.kind())?.list_name(), object.name())))
     });
     if let Some(destination) = named.filter(|destination| destinations.contains(destination)) {
         return vec![destination];
@@ -127,12 +127,12 @@ mod tests {
 
     #[test]
     fn every_kind_is_found_and_a_model_wins_over_its_capture() {
-        let destinations = [("models", "eta"), ("captures", "eta"), ("contacts", "oncall"), (PAGE, "tokens")];
+        let destinations = [("models", "eta"), ("capture", "eta"), ("contacts", "oncall"), (PAGE, "tokens")];
         let destinations = destinations.map(|(section, name)| (section, name.to_owned())).to_vec();
         let view = PageContext::for_test("/ui/go?q=x", Role::Viewer);
         for (text, expected) in [
             ("eta", "./models/eta"),
-            ("capture/eta", "./resources/captures?filter=eta"),
+            ("capture/eta", "./resources/capture?filter=eta"),
             ("oncall", "./resources/contacts?filter=oncall"),
             ("tokens", "./resources/tokens"),
         ] {

@@ -4,6 +4,7 @@ use clap::{Args, ValueEnum};
 use starling_api::client::connection::{admin, rollouts};
 pub(crate) use starling_api::route_text::weights;
 use starling_api::{rollout_text, route_text, version_settings};
+use starling_domain::model_settings::kind_label;
 use starling_proto::admin::{ListRequest, ListRolloutsRequest, Model, Node, Route, Version, VersionTraffic};
 pub(crate) use starling_resources::percent::percent;
 use starling_resources::signals::Signal;
@@ -175,7 +176,7 @@ async fn names(server: &str, args: GetArgs) -> Result<Vec<String>, CliError> {
         }
         Listing::Resources(kind) => {
             let found = resource::one_or_all(server, kind, name, stale).await?;
-            found.iter().map(|entry| format!("{}/{}", kind.name.to_lowercase(), entry.name)).collect()
+            found.iter().map(|entry| format!("{}/{}", kind_label(kind.name), entry.name)).collect()
         }
         Listing::Decisions => {
             return Err(CliError::Local(
@@ -489,7 +490,7 @@ mod tests {
             epoch,
             requests,
             errors: 1,
-            refused: 2,
+            wrong_input: 2,
             latency_p99_us,
             ..VersionTraffic::default()
         };

@@ -396,7 +396,7 @@ async fn would_cause(node: &Node, caller: &Caller, command: &Command) -> Result<
 
 fn kind(name: &str) -> Result<KindName> {
     let known = find_kind(name).ok_or_else(|| {
-        let known: Vec<&str> = KINDS.iter().map(|kind| kind.plural).collect();
+        let known: Vec<&str> = KINDS.iter().map(starling_resources::KindInfo::list_name).collect();
         let suggestion = did_you_mean(name, known.iter().copied());
         Status::invalid_argument(format!(
             "there is no kind '{name}'; expected one of {}{suggestion}",

@@ -213,7 +213,7 @@ mod tests {
             "Silence",
             "Job: capture csv deadLetters delivery eventTime finishWithin format from ifMissed ifRunning keep map maxErrors model onOutage onlyNew outputs params partitionBy placeholders query replayForGates schedule scores start text timeColumn timeOffset timeZone to value values version versionColumn where write",
             "Token",
-            "Capture: audit drop hash keep key retention sample",
+            "Capture: audit drop hash key retention sample",
             "Factors: background class direction groups output top",
             "Quality: after categorical classes customMetrics k labels missing positive prediction score segments task threshold unit",
             "Automation",

@@ -88,7 +88,7 @@ async fn put(
     dry_run: bool,
 ) -> Result<String, CliError> {
     let is_same = known.is_some_and(|known| *known.document == *document.text && !known.going);
-    let what = format!("{} {}", document.key.kind.as_str().to_lowercase(), document.key.name);
+    let what = format!("{} {}", document.key.kind.label(), document.key.name);
 
     // An unchanged document is not sent, so that applying it needs no permission to change it.
     if is_same {

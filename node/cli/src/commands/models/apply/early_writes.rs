@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use starling_api::client::connection::{admin, new_request_id};
 use starling_connectors::remotes::Remote;
 use starling_control::catalog::KINDS;
+use starling_domain::model_settings::kind_label;
 use starling_domain::resources::name_for_version;
 use starling_proto::admin::{DeleteResourceRequest, Model};
 use starling_resources::envelope::Envelope;
@@ -94,7 +95,7 @@ impl EarlierDocuments {
                 _ => continue,
             }
 
-            output::print_done(&format!("{} {name}: taken back", kind.to_lowercase()))?;
+            output::print_done(&format!("{} {name}: taken back", kind_label(kind)))?;
         }
         Ok(())
     }

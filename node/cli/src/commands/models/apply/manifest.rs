@@ -6,21 +6,13 @@ use indexmap::IndexMap;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
-use starling_connectors::lookups::Inputs;
 use starling_connectors::remotes::Remote;
 use starling_control::catalog::KINDS;
-use starling_control::retention::VersionRetention;
-use starling_monitoring::explanations::Factors;
-use starling_monitoring::inference_log::Capture;
-use starling_monitoring::quality::Quality;
+use starling_domain::model_settings::{MODEL_SETTINGS, ModelSetting};
 use starling_proto::admin::{RouteRule, RouteShadow, VersionSettings, WhenCutOff};
 use starling_resources::document::{self, API_VERSION};
-use starling_resources::envelope::Envelope;
-use starling_resources::mlserver::MlServer;
-use starling_resources::model_env::Env;
-use starling_resources::pass_through::PassThrough;
 use starling_resources::percent::Percent;
-use starling_resources::ranking::Ranking;
+use starling_resources::stored_form::setting_spec;
 use starling_resources::{Document, FieldError, Kind};
 
 use super::lines::LineIndex;
@@ -29,20 +21,6 @@ use super::rollout::{self, RolloutManifest};
 use super::{CliError, model, raw_values};
 use crate::arguments::text_input;
 use crate::packing::artifact::LocalArtifact;
-
-/// Fields of a model that are stored as separate resources: (field, resource kind, wrapper). The field's value becomes
-/// the resource's `spec`, or `spec.WRAPPER` if there is a wrapper.
-const MODEL_RESOURCE_FIELDS: &[(&str, &str, Option<&str>)] = &[
-    ("capture", Capture::NAME, None),
-    ("explanations", Factors::NAME, None),
-    ("quality", Quality::NAME, None),
-    ("passThrough", PassThrough::NAME, Some("fields")),
-    ("inputs", Inputs::NAME, None),
-    ("rank", Ranking::NAME, None),
-    ("envelope", Envelope::NAME, None),
-    ("env", Env::NAME, None),
-    ("mlserver", MlServer::NAME, None),
-];
 
 pub enum ParsedManifest {
     Model(ModelManifest),
@@ -160,12 +138,11 @@ fn parse(text: &str, file: &Path, folder: &Path) -> Result<Vec<ParsedManifest>, 
         }
 
         let mut model = model::read(&document, &written, folder).map_err(invalid)?;
-        for &(field, kind, wrapper) in MODEL_RESOURCE_FIELDS {
-            let declared = sibling_resource(&model.name, field, kind, wrapper, &document, &written);
-            manifests.extend(declared.map_err(invalid)?.map(ParsedManifest::Declared));
+        for setting in MODEL_SETTINGS {
+            let declared = setting_resource(&model, setting, &document, &written).map_err(invalid)?;
+            manifests.extend(declared.map(ParsedManifest::Declared));
         }
 
-        manifests.extend(retention_of(&model, &document).map_err(invalid)?.map(ParsedManifest::Declared));
         for version in &model.versions {
             let declared = remote_of(&model.name, &version.label, &document, &written).map_err(invalid)?;
             manifests.extend(declared.map(ParsedManifest::Declared));
@@ -234,46 +211,31 @@ fn check_kind(document: &Value) -> Parsed<()> {
     document::check_kind(document, &known).map(|_| ())
 }
 
-/// Returns a field of a model's `spec` as a resource of this kind with the model's name.
-fn sibling_resource(
-    name: &str,
-    field: &str,
-    kind: &str,
-    wrapper: Option<&str>,
-    model: &Value,
+/// Returns the resource that stores a setting of the model, if the manifest has that field. `keepVersions` exempts the
+/// manifest's versions from deletion, because the next `apply` would push them again.
+fn setting_resource(
+    model: &ModelManifest,
+    setting: ModelSetting,
+    document: &Value,
     written: &Value,
 ) -> Parsed<Option<Document>> {
-    if model["spec"][field].is_null() {
+    let ModelSetting { field, kind, wrapper } = setting;
+    if document["spec"][field].is_null() {
         return Ok(None);
     }
-    let to_resource = |model: &Value| {
-        let value = &model["spec"][field];
-        let spec = wrapper.map_or_else(|| value.clone(), |wrapper| serde_json::json!({ wrapper: value }));
-        serde_json::json!({ "apiVersion": API_VERSION, "kind": kind, "metadata": { "name": name }, "spec": spec })
+
+    let listed = Vec::from_iter(model.versions.iter().map(|version| version.label.as_str()));
+    let to_resource = |document: &Value| {
+        let spec = setting_spec(setting, &document["spec"][field], &listed);
+        serde_json::json!({ "apiVersion": API_VERSION, "kind": kind, "metadata": { "name": model.name }, "spec": spec })
     };
     let document =
-        Document::read_as_written(to_resource(model), &to_resource(written), KINDS).map_err(|error| {
+        Document::read_as_written(to_resource(document), &to_resource(written), KINDS).map_err(|error| {
             let value_path = wrapper.map_or_else(|| "spec".to_owned(), |wrapper| format!("spec.{wrapper}"));
             let path = error.path.replacen(&value_path, &format!("spec.{field}"), 1);
             FieldError { path, ..error }
         })?;
     Ok(Some(document))
-}
-
-/// Returns `keepVersions` as a resource. It exempts the manifest's versions from deletion, because the next `apply`
-/// would push them again.
-fn retention_of(model: &ModelManifest, document: &Value) -> Parsed<Option<Document>> {
-    let keep = &document["spec"]["keepVersions"];
-    if keep.is_null() {
-        return Ok(None);
-    }
-    let listed = Vec::from_iter(model.versions.iter().map(|version| &version.label));
-    let resource = serde_json::json!({
-        "apiVersion": API_VERSION, "kind": VersionRetention::NAME, "metadata": { "name": model.name },
-        "spec": { "keep": keep, "listed": listed },
-    });
-    let in_model = |error| FieldError { path: "spec.keepVersions".to_owned(), ..error };
-    Document::read(resource, KINDS).map(Some).map_err(in_model)
 }
 
 /// Returns the `remote` of a version (its external model server) as a resource, if it is defined inline.

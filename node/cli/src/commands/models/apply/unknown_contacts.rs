@@ -45,7 +45,7 @@ fn referenced_contacts(documents: &[Document], rollouts: &[RolloutManifest]) -> 
         let document: serde_json::Value = serde_json::from_str(&naming.text).unwrap_or_default();
         let contacts = document["spec"]["notify"].as_array().cloned().unwrap_or_default();
         for contact in contacts.iter().filter_map(serde_json::Value::as_str) {
-            let kind = naming.key.kind.as_str().to_lowercase();
+            let kind = naming.key.kind.label();
             add(contact, format!("{kind} {}", naming.key.name));
         }
     }

@@ -41,7 +41,8 @@ pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
         Event::Rollout(RolloutEvent::FeedbackRecorded { node, .. }) => vec![format!("node/{node}")],
         Event::Rollout(event) => event.rollout().map(|name| format!("rollout/{name}")).into_iter().collect(),
         Event::Resource(event) => {
-            let mut objects: Vec<String> = keys(event).into_iter().map(|key| named(key, '/')).collect();
+            let mut objects: Vec<String> =
+                keys(event).into_iter().map(|key| subject(key.kind.as_str(), key.name.as_str())).collect();
             objects.dedup();
             objects
         }
@@ -315,26 +316,25 @@ fn drift_reference_name(key: &ResourceKey, document: &str) -> Option<String> {
 fn describe_resource(event: &ResourceEvent) -> String {
     match event {
         ResourceEvent::ResourcePut { key, document, .. } => {
-            let name = drift_reference_name(key, document).unwrap_or_else(|| named(key, ' '));
+            let name = drift_reference_name(key, document).unwrap_or_else(|| named(key));
             format!("{name} was applied")
         }
         ResourceEvent::ResourceStatusesSet { statuses } => {
-            let status =
-                |update: &StatusUpdate| format!("{}: {}", named(&update.key, ' '), state(&update.status));
+            let status = |update: &StatusUpdate| format!("{}: {}", named(&update.key), state(&update.status));
             join_first_few(statuses.iter().map(status))
         }
         ResourceEvent::ResourceDetailsSet { details } => {
             let detail = |update: &DetailUpdate| {
-                format!("{}, {}: {}", named(&update.key, ' '), update.about, state(&update.text))
+                format!("{}, {}: {}", named(&update.key), update.about, state(&update.text))
             };
             let visible: Vec<String> = details.iter().filter(|update| !is_note(update)).map(detail).collect();
             match (visible.is_empty(), details.first()) {
-                (true, Some(update)) => format!("{}: notes of its controller", named(&update.key, ' ')),
+                (true, Some(update)) => format!("{}: notes of its controller", named(&update.key)),
                 _ => join_first_few(visible.into_iter()),
             }
         }
-        ResourceEvent::ResourceGoing { key } => format!("{} is being deleted", named(key, ' ')),
-        ResourceEvent::ResourceDeleted { key } => format!("{} was deleted", named(key, ' ')),
+        ResourceEvent::ResourceGoing { key } => format!("{} is being deleted", named(key)),
+        ResourceEvent::ResourceDeleted { key } => format!("{} was deleted", named(key)),
     }
 }
 
@@ -351,8 +351,13 @@ fn keys(event: &ResourceEvent) -> Vec<&ResourceKey> {
 }
 
 /// Names a resource, such as `job nightly`.
-pub(super) fn named(key: &ResourceKey, separator: char) -> String {
-    format!("{}{separator}{}", key.kind.as_str().to_ascii_lowercase(), key.name)
+fn named(key: &ResourceKey) -> String {
+    format!("{} {}", key.kind.label(), key.name)
+}
+
+/// Identifies a resource in the field `about` of an event, such as `job/nightly`. It has the stored kind.
+pub(super) fn subject(kind: &str, name: &str) -> String {
+    format!("{}/{name}", kind.to_ascii_lowercase())
 }
 
 /// Formats the `state` field of a status or detail as `state: reason`.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_api::route_out;
+use starling_control::catalog::find_kind;
 use starling_domain::rollouts::Weights;
 use starling_domain::{Event, EventClass, LogIndex, Ordinal, State};
 use starling_monitoring::inference_log::drift::drift_words::displayed_event;
@@ -44,7 +45,7 @@ pub(super) fn stream(
 ) -> Result<ResponseStream<EventRecord>, Status> {
     let Caller { models, timeout, .. } = caller.clone();
     streams::followed(node, caller, WAITING_MAX, move |node, sender| async move {
-        check_subject_filter(&request.about)?;
+        let request = EventsRequest { about: subject_filter(&request.about)?, ..request };
         match request.newest {
             0 => send_history(&node, &request, &models, timeout, &sender).await,
             _ => send_newest(&node, &request, &models, timeout, &sender).await,
@@ -52,12 +53,17 @@ pub(super) fn stream(
     })
 }
 
-/// Refuses a filter that lacks the object's kind, such as `eta` for `model/eta`, because it would match no event.
-fn check_subject_filter(about: &str) -> Result<(), Status> {
-    if about.is_empty() || about.contains('/') || about == "cluster" {
-        return Ok(());
+/// Checks the filter, and spells the kind of a resource as events do.
+fn subject_filter(about: &str) -> Result<String, Status> {
+    match about.split_once('/') {
+        Some((kind, name)) => {
+            Ok(find_kind(kind).map_or_else(|| about.to_owned(), |kind| event_text::subject(kind.name, name)))
+        }
+        None if about.is_empty() || about == "cluster" => Ok(about.to_owned()),
+        None => {
+            Err(Status::invalid_argument(format!("about: is '{about}' and must be such as model/{about}")))
+        }
     }
-    Err(Status::invalid_argument(format!("about: is '{about}' and must be such as model/{about}")))
 }
 
 fn is_wanted(record: &HistoryRecord, request: &EventsRequest, state: &State) -> bool {
