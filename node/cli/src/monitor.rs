@@ -69,11 +69,11 @@ pub async fn warn_of_lost_reference(
     Ok(())
 }
 
-/// Whether the resource exists. Also false if the node is too old to know the kind.
+/// Whether the resource exists.
 pub async fn exists(server: &str, kind: &str, name: &str) -> Result<bool, CliError> {
     let request = GetResourceRequest { kind: kind.to_owned(), name: name.to_owned(), stale: false };
     match resources(server).await?.get_resource(request).await {
-        Err(status) if matches!(status.code(), Code::NotFound | Code::InvalidArgument) => Ok(false),
+        Err(status) if status.code() == Code::NotFound => Ok(false),
         found => Ok(found.map(|_| true)?),
     }
 }

@@ -30,7 +30,7 @@ pub(super) struct MemberObservation {
     /// Whether the member has just responded to a health check.
     pub(super) is_responding: bool,
     pub(super) replication: Replication,
-    /// The member's last report. Nodes of older releases send none.
+    /// The member's last report.
     pub(super) report: HealthReport,
 }
 

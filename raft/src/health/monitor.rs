@@ -17,7 +17,7 @@ use starling_proto::peer::raft_client::RaftClient;
 use starling_proto::peer::{CheckHealthRequest, CheckHealthResponse, ProbeRequest};
 use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::clock::{ClockReading, agreed_time, own_clock};
 use super::disk::DiskCheck;
@@ -287,7 +287,7 @@ impl HealthMonitor {
         if !raft.has_quorum {
             return None;
         }
-        observations.record_response(leader, Some(self.report()));
+        observations.record_response(leader, self.report());
         let members = self.members();
         let gossiping = self.gossiping();
         let before = self.peers().health().borrow().clone();
@@ -299,23 +299,17 @@ impl HealthMonitor {
         })
     }
 
-    /// Sends the verdict to a member. Returns its report and its wall-clock time. An older release may report neither.
+    /// Sends the verdict to a member. Returns its report and its wall-clock time.
     #[allow(clippy::result_large_err)]
     async fn call(
         &self,
         node: NodeId,
         request: CheckHealthRequest,
-    ) -> Result<(Option<HealthReport>, Option<ClockReading>), Status> {
+    ) -> Result<(HealthReport, Option<ClockReading>), Status> {
         let channel = self.peers().raft_channel(node).map_err(|error| Status::unavailable(error.reason))?;
         let response = timeout(CALL_TIMEOUT, RaftClient::new(channel).check_health(request)).await;
-        match response.map_err(|_| Status::deadline_exceeded("no answer"))? {
-            Ok(response) => {
-                let report = wire::report_from_wire(response.get_ref(), self.consensus.node_id());
-                Ok((Some(report), ClockReading::new(response.get_ref().unix_us)))
-            }
-            Err(status) if status.code() == Code::Unimplemented => Ok((None, None)),
-            Err(status) => Err(status),
-        }
+        let response = response.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
+        Ok((wire::report_from_wire(&response, self.consensus.node_id()), ClockReading::new(response.unix_us)))
     }
 }
 

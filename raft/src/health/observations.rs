@@ -35,11 +35,11 @@ impl Observations {
         Self { tolerance, members: BTreeMap::new(), commits: VecDeque::new() }
     }
 
-    /// Records the response to a health check. A node of an older release answers without a report.
-    pub(super) fn record_response(&mut self, node: NodeId, report: Option<HealthReport>) {
+    /// Records the response to a health check.
+    pub(super) fn record_response(&mut self, node: NodeId, report: HealthReport) {
         let now = Instant::now();
         let since = self.members.get(&node).map_or(now, |watched| watched.since);
-        self.members.insert(node, WatchedMember { since, responded_at: Some(now), report });
+        self.members.insert(node, WatchedMember { since, responded_at: Some(now), report: Some(report) });
     }
 
     /// Returns the present state of each member. One that this leader has only begun to watch keeps the health

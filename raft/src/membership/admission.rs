@@ -108,12 +108,10 @@ fn response(state: &State, node_id: NodeId) -> JoinResponse {
 
 /// Metadata of a refusal: 1 if the node was removed, and else 0.
 const IS_REMOVED: &str = "starling-removed";
-const REMOVED: &str = "was removed from this cluster";
 
-/// Whether the node is refused because it was removed. Earlier releases send no metadata, and report it only in the
-/// message text.
+/// Whether the node is refused because it was removed.
 pub(super) fn is_removal(refusal: &Status) -> bool {
-    refusal.metadata().get(IS_REMOVED).map_or_else(|| refusal.message().contains(REMOVED), |flag| flag == "1")
+    refusal.metadata().get(IS_REMOVED).is_some_and(|flag| flag == "1")
 }
 
 /// Translates a request to join into a command. `None` if the log already has all its information; `Err` if
@@ -128,7 +126,7 @@ pub fn join_command(state: &State, request: &JoinRequest) -> Result<Option<Membe
         let node_id = NodeId::new(request.node_id);
         let Some(member) = state.members.get(node_id) else {
             return Err(format!(
-                "node {node_id} {REMOVED}; to let it in as a new node, start it with an empty data directory and --join"
+                "node {node_id} was removed from this cluster; to let it in as a new node, start it with an empty data directory and --join"
             ));
         };
         if member.node_uuid != node_uuid {

@@ -318,7 +318,7 @@ impl PlacementFollower {
             return waited >= if status.has_quorum { CATCH_UP_WAIT_MAX } else { HEALTH_WAIT_MAX };
         }
         let health = self.peers.health().borrow().clone();
-        // A leader of an older release confirms nothing, but gossip may have reached all members.
+        // Gossip may have reached all members before the leader confirms their health.
         let state = self.consensus.applied().state;
         let knows_all = state.members.iter().all(|member| health.healthy.contains(&member.node_id));
         health.is_confirmed || knows_all || waited >= HEALTH_WAIT_MAX
