@@ -1,8 +1,8 @@
-"""Everything that scripts, dashboards and clients of a release can name is still there: commands and flags, fields of JSON
-answers, metrics, services and messages.
+"""Everything that scripts, dashboards and clients of the last release can name is still there: commands and flags, fields of
+JSON answers, metrics, services and messages. A name that is removed on purpose leaves the surface, and gets a step in the changelog.
 
 `STARLING_BIN=…/starling PYTHONPATH=.cache/interop:tests/support python3 tests/compat/test_surface.py --write FILE`
-writes what a binary has. The files in tests/released were written so by the releases that they are called after.
+writes what a binary has. The surface in tests/released was written so by the release that it is called after.
 """
 
 import json
