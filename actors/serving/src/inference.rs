@@ -462,8 +462,10 @@ fn assemble_reports(
     usage.register(registry)?;
     let report_board = Arc::clone(board);
     reports.add_section(move |report| {
-        report.fallbacks =
-            report_board.view().node(this_node).map(|own| own.fallbacks_to_wire()).unwrap_or_default();
+        if let Some(own) = report_board.view().node(this_node) {
+            report.fallbacks = own.fallbacks_to_wire();
+            report.faults = own.faults_to_wire();
+        }
     });
     Ok(reports)
 }

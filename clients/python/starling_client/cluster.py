@@ -380,8 +380,6 @@ class Cluster:
         if saved and saved.comparison:
             engine = f"{engine or 'ONNX Runtime'}; {saved.comparison}"
         notes = notes + list(map(messages.reworded, result["warnings"]))
-        if notice := result.get("batching_notice"):
-            notes.append(messages.reworded(notice))
         return Version(name, result["label"], engine, notes, result["rollout"])
 
     def _summarize(self, version: Version) -> None:

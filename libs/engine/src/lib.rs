@@ -21,6 +21,7 @@ pub mod mlserver;
 mod named_axes;
 pub mod named_columns;
 pub mod native;
+mod notes;
 pub mod onnx;
 pub mod outputs;
 pub mod parameters;
@@ -43,6 +44,7 @@ mod testing;
 
 pub use chain::CHAIN_NOTE;
 pub use error::{InferError, LoadError};
+pub use notes::Notes;
 pub use python::EQUALS_TRAINING;
 pub use python::model_env::ModelEnv;
 pub use python::model_log::ExceptionLog;

@@ -19,6 +19,7 @@ use super::onnx::onnx_messages::graph_of;
 use super::onnx::output_kind::OutputKind;
 use super::tensor::data_type::from_runtime;
 use super::{golden, native, unused_settings};
+use crate::bundle::PythonModelFormat;
 use crate::remote::RemoteLink;
 use crate::runs::trial::{self, TrialResult};
 use crate::sessions::session::ModelSession;
@@ -35,6 +36,8 @@ pub struct Inspection {
     pub signature: Signature,
     /// Warnings for the user, such as why batching is off or unconfirmed, and which settings have no effect.
     pub notice: Option<String>,
+    /// See [`crate::Notes::speed_note`].
+    pub speed_note: Option<String>,
     /// The memory of the model's process; `None` if it runs in the node.
     pub process_bytes: Option<u64>,
     /// The memory of the model in the native engine; `None` if another engine runs it.
@@ -103,7 +106,8 @@ pub(crate) fn read(
     let mut signature = with_trial_shapes(declared, session.output_kinds(), &finding);
     let unused_code = bundle::unused_code(path).map(str::to_owned);
     let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_code, unused_names];
-    notices.extend(session.warnings().iter().cloned().map(Some));
+    let mut notes = session.notes().clone();
+    notices.extend(notes.warnings().cloned().map(Some));
 
     if settings.max_memory_bytes.is_some() && !session.has_process() {
         let is_loaded_by_python = needs_python && session.compilation().is_some();
@@ -121,9 +125,12 @@ pub(crate) fn read(
         let influence = if is_trusted { RowInfluence::Absent } else { finding.influence };
         let (batchable, notice) = influence.batching_verdict(settings);
         signature.batchable = batchable;
-        let undeclared =
-            if is_refuted { None } else { declared_batching::notice(session.may_mix_rows(), settings) };
-        notices.push(undeclared.or(notice));
+        if !is_refuted && declared_batching::notice(session.may_mix_rows(), settings).is_some() {
+            let is_code = matches!(PythonModelFormat::new(path), Ok(Some(PythonModelFormat::Code)));
+            notes.speed.push(declared_batching::advice(is_code, session.is_stateless_process()).to_owned());
+        } else {
+            notices.push(notice);
+        }
     }
 
     golden::try_on(runtime, &mut session, &signature, path)?;
@@ -148,6 +155,7 @@ pub(crate) fn read(
         Inspection {
             signature: signature.listed().into_owned(),
             notice,
+            speed_note: notes.speed_note(),
             process_bytes,
             native_bytes,
             packages,
@@ -170,10 +178,11 @@ fn inspect_declared(
     let signature = session.declared().clone();
     golden::try_on(runtime, session, &signature, path)?;
     let mut notices = Vec::from_iter(unused_settings::notice(settings, signature.batchable));
-    notices.extend_from_slice(session.warnings());
+    notices.extend(session.notes().warnings().cloned());
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
     Ok(Inspection {
         notice,
+        speed_note: session.notes().speed_note(),
         signature,
         process_bytes: session.process_bytes(),
         native_bytes: session.native_bytes(),

@@ -273,9 +273,9 @@ class Client(unittest.TestCase):
         with contextlib.redirect_stderr(io.StringIO()) as messages:
             version = cluster.push("plain", notebook["function"], sample=rows, monitor=True)
         self.assertRegex(
-            messages.getvalue(), r"^warning: .*max_batch=64.*\nnote: .* inference log.*\nplain v1 is ready.*\n$"
+            messages.getvalue(), r"^note: for more speed, .*\nnote: .* inference log.*\nplain v1 is ready.*\n$"
         )
-        self.assertRegex(version.warnings[0], "not batched.* max_batch=64 to turn")
+        self.assertEqual(version.warnings, [])
 
         (project := folder / "with-data/data").mkdir(parents=True)
         (project / "people.csv").write_text("name\n")

@@ -206,8 +206,9 @@ class Batching(unittest.TestCase):
         model, expected = written("sales", SORTS), [100 * day for day in DAYS]
         _, pushed = starling("model", "push", "sales", model)
         self.assertIn("in another order", pushed)
-        for advice in (pushed, " ".join(node.run("describe", "model", "sales").split())):
-            self.assertRegex(advice, "not batched.*independent_rows = True.*--max-batch")
+        self.assertIn("note: for more speed, set `stateless = True` and `independent_rows = True` in model.py", pushed)
+        described = " ".join(node.run("describe", "model", "sales").split())
+        self.assertRegex(described, "not batched.*independent_rows = True.*--max-batch")
         self.assertFalse(is_batched("sales"))
 
         def ask(day):

@@ -16,7 +16,6 @@ SEEDS = range(int(os.environ.get("FIRST_SEED", "0")), int(os.environ.get("END_SE
 WARNINGS = (
     "reaches the RareLabelEncoder as NaN",
     "as numbers or as text, and it gets numbers",
-    "requests are not batched",
 )
 
 

@@ -1,5 +1,5 @@
-//! Finds problems of running versions for `starling status`: fallback packages, too few instances, and fields that the
-//! inference log omits. A version has fallback packages if a node runs it with other packages than its files ask for.
+//! Finds problems of running versions for `starling status`: faults, fallback packages, too few instances, and fields
+//! that the inference log omits. A version has fallback packages if a node runs it with other packages than its files ask for.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,13 @@ const SHORTAGE_MILLIS_MIN: u64 = 30_000;
 pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
     let mut fallback_nodes = BTreeMap::<_, Vec<String>>::new();
     let mut short_of_instances = BTreeMap::new();
+    let mut faults = BTreeSet::new();
     for report in reports {
+        for fault in &report.faults {
+            faults.extend(
+                version_names(state, fault.model_id, fault.ordinal).map(|version| (version, &fault.text)),
+            );
+        }
         for version in report.fallbacks.iter().filter_map(|it| version_names(state, it.model_id, it.ordinal))
         {
             fallback_nodes.entry(version).or_default().push(report.node_id.to_string());
@@ -39,6 +45,16 @@ pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
             format!("starling describe model {model}"),
         )
     };
+
+    let fault_findings = faults.into_iter().map(|((model, label), text)| {
+        let command = format!("starling describe version {model} {label}");
+        Problem::new(
+            "versionFault",
+            ObjectRef::version(model.as_str(), label.as_str()),
+            text.clone(),
+            command,
+        )
+    });
 
     let fallback_findings = fallback_nodes.into_iter().map(|((model, label), nodes)| {
         let nodes = nodes.join(" and node ");
@@ -65,7 +81,7 @@ pub(super) fn findings(state: &State, reports: &[&NodeReport]) -> Vec<Problem> {
 
     let log_findings =
         unlogged.into_iter().map(|(model, reason)| finding("fieldUnlogged", model, reason.clone()));
-    fallback_findings.chain(instance_findings).chain(log_findings).collect()
+    fault_findings.chain(fallback_findings).chain(instance_findings).chain(log_findings).collect()
 }
 
 fn version_names(state: &State, model_id: u64, ordinal: u64) -> Option<(&ModelName, &VersionLabel)> {

@@ -10,6 +10,7 @@ use imbl::{OrdMap, OrdSet};
 use starling_domain::changes::differences;
 use starling_domain::models::OutputClasses;
 use starling_domain::{ArtifactDigest, NodeId, Phase, State};
+use starling_engine::Notes;
 use tokio_util::sync::CancellationToken;
 
 use crate::routing::routing_table::{RoutedVersion, VersionId};
@@ -45,8 +46,8 @@ pub struct NodeReadiness {
     pub engines: OrdMap<VersionId, String>,
     /// Loaded Python models, each with the versions of Python and of its packages.
     pub packages: OrdMap<VersionId, String>,
-    /// Loaded Python models with warnings that did not keep them from loading.
-    pub warnings: OrdMap<VersionId, Vec<String>>,
+    /// Loaded versions with notes of their load. The report of a peer has its faults among the warnings.
+    pub notes: OrdMap<VersionId, Notes>,
     /// Loaded classifiers that name their classes.
     pub classes: OrdMap<VersionId, Arc<[OutputClasses]>>,
     /// Loaded remote versions, each with the name of its service.
@@ -130,7 +131,7 @@ impl NodeReadiness {
         changed.extend(differences(&older.classes, &self.classes).map(|(id, _)| *id));
         changed.extend(differences(&older.engines, &self.engines).map(|(id, _)| *id));
         changed.extend(differences(&older.packages, &self.packages).map(|(id, _)| *id));
-        changed.extend(differences(&older.warnings, &self.warnings).map(|(id, _)| *id));
+        changed.extend(differences(&older.notes, &self.notes).map(|(id, _)| *id));
         changed.extend(differences(&older.remotes, &self.remotes).map(|(id, _)| *id));
         changed.extend(differences(&older.failed, &self.failed).map(|(id, _)| *id));
         let usage_changes = older.in_use.diff(&self.in_use).chain(older.awaited.diff(&self.awaited));
@@ -144,7 +145,7 @@ impl NodeReadiness {
 
     /// Whether the version is loaded with different packages than its files ask for, because those have failed.
     pub fn has_fallen_back(&self, id: VersionId) -> bool {
-        self.warnings.get(&id).is_some_and(|warnings| starling_engine::has_fallen_back(warnings))
+        self.notes.get(&id).is_some_and(|notes| starling_engine::has_fallen_back(&notes.warnings))
     }
 
     /// Removes a version from every part of the report.
@@ -153,7 +154,7 @@ impl NodeReadiness {
         self.batching_notices.remove(&id);
         self.engines.remove(&id);
         self.packages.remove(&id);
-        self.warnings.remove(&id);
+        self.notes.remove(&id);
         self.classes.remove(&id);
         self.remotes.remove(&id);
         self.failed.remove(&id);
@@ -339,9 +340,9 @@ impl ReadinessView {
         self.by_node.values().filter_map(|known| known.readiness.packages.get(&version)).collect()
     }
 
-    /// The warnings of all nodes about a version, each once. Nodes may have different packages.
-    pub fn warnings(&self, version: VersionId) -> BTreeSet<&String> {
-        self.by_node.values().filter_map(|known| known.readiness.warnings.get(&version)).flatten().collect()
+    /// The notes of each node about a version. Nodes may have different packages.
+    pub fn notes(&self, version: VersionId) -> impl Iterator<Item = &Notes> {
+        self.by_node.values().filter_map(move |known| known.readiness.notes.get(&version))
     }
 
     /// Returns a node that could not load the version, and the reason.

@@ -3,12 +3,17 @@
 use std::sync::Arc;
 
 use starling_domain::Ordinal;
+use starling_engine::Notes;
 use starling_engine::outputs::output_classes;
 use starling_proto::peer::Readiness;
+use starling_proto::peer::node_report::VersionFault;
 use starling_proto::peer::readiness::{FailedVersion, LoadedVersion, VersionId as WireId};
 
 use super::readiness_view::{LoadFailure, NodeReadiness};
 use crate::routing::routing_table::VersionId;
+
+/// Maximum number of faults in one report to the leader.
+const REPORTED_FAULTS_MAX: usize = 256;
 
 impl NodeReadiness {
     /// Returns a message with the changes since the report that was `sent` last, or with the whole report.
@@ -35,6 +40,7 @@ impl NodeReadiness {
                 let batching_notice = self.batching_notices.get(&id).cloned().unwrap_or_default();
                 let engine = self.engines.get(&id).cloned().unwrap_or_default();
                 let classes = self.classes.get(&id).map_or(&[][..], |classes| classes);
+                let notes = self.notes.get(&id).cloned().unwrap_or_default();
                 message.loaded.push(LoadedVersion {
                     model_id,
                     ordinal,
@@ -44,7 +50,9 @@ impl NodeReadiness {
                     classes: output_classes::to_wire(classes),
                     packages: self.packages.get(&id).cloned().unwrap_or_default(),
                     remote: self.remotes.get(&id).cloned().unwrap_or_default(),
-                    warnings: self.warnings.get(&id).cloned().unwrap_or_default(),
+                    warnings: notes.warnings().cloned().collect(),
+                    speed: notes.speed,
+                    details: notes.details,
                 });
             }
 
@@ -67,8 +75,19 @@ impl NodeReadiness {
 
     /// The versions that run with other Python packages than they declare, because the declared ones failed.
     pub(crate) fn fallbacks_to_wire(&self) -> Vec<WireId> {
-        let fallen = self.warnings.keys().filter(|id| self.has_fallen_back(**id));
+        let fallen = self.notes.keys().filter(|id| self.has_fallen_back(**id));
         fallen.map(|id| WireId { model_id: id.model_id, ordinal: id.ordinal.get() }).collect()
+    }
+
+    pub(crate) fn faults_to_wire(&self) -> Vec<VersionFault> {
+        let faults =
+            self.notes.iter().flat_map(|(id, notes)| notes.faults.iter().map(move |fault| (id, fault)));
+        let to_wire = |(id, fault): (&VersionId, &String)| VersionFault {
+            model_id: id.model_id,
+            ordinal: id.ordinal.get(),
+            text: fault.clone(),
+        };
+        faults.take(REPORTED_FAULTS_MAX).map(to_wire).collect()
     }
 
     /// Updates the report with the next message of its stream.
@@ -93,7 +112,13 @@ impl NodeReadiness {
             self.engines.extend((!version.engine.is_empty()).then(|| (id, version.engine.clone())));
             self.remotes.extend((!version.remote.is_empty()).then(|| (id, version.remote.clone())));
             self.packages.extend((!version.packages.is_empty()).then(|| (id, version.packages.clone())));
-            self.warnings.extend((!version.warnings.is_empty()).then(|| (id, version.warnings.clone())));
+            let notes = Notes {
+                faults: Vec::new(),
+                speed: version.speed.clone(),
+                details: version.details.clone(),
+                warnings: version.warnings.clone(),
+            };
+            self.notes.extend((notes != Notes::default()).then_some((id, notes)));
             if !version.batching_notice.is_empty() {
                 self.batching_notices.insert(id, version.batching_notice.clone());
             }
@@ -135,7 +160,8 @@ mod tests {
         report.classes.extend((state == 3).then(|| (id, Arc::from([picked]))));
         report.engines.extend((state == 3).then(|| (id, "trees".to_owned())));
         report.packages.extend((state == 4).then(|| (id, "Python 3.12.4".to_owned())));
-        report.warnings.extend((state == 4).then(|| (id, vec!["another version".to_owned()])));
+        let notes = Notes { details: vec!["another version".to_owned()], ..Notes::default() };
+        report.notes.extend((state == 4).then_some((id, notes)));
         let failure = LoadFailure::new("no such operator", state == 5);
         report.failed.extend((state >= 5).then_some((id, failure)));
     }

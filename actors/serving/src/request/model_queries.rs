@@ -7,6 +7,7 @@ use starling_domain::models::OutputClasses;
 use starling_domain::routes::fence::WhenCutOff;
 use starling_domain::{Model, NodeId, Ordinal, Phase, Version};
 use starling_engine::InferError;
+use starling_engine::Notes;
 use starling_engine::text::is_prompt_name;
 use starling_proto::admin::{ModelCategoriesResponse, ModelSampleResponse};
 use starling_proto::inference::{
@@ -294,13 +295,13 @@ impl Inference {
             .unwrap_or_default()
     }
 
-    /// Warnings about a loaded Python model that did not keep it from loading.
-    pub fn warnings(&self, model: &str, ordinal: u64) -> Vec<String> {
+    /// The notes of each node that has loaded the version.
+    pub fn notes(&self, model: &str, ordinal: u64) -> Vec<Notes> {
         let table = self.inner.routing.table();
         let Some(version) = table.model(model).and_then(|model| model.version(Ordinal::new(ordinal))) else {
             return Vec::new();
         };
-        self.inner.board.view().warnings(version.id).into_iter().cloned().collect()
+        self.inner.board.view().notes(version.id).cloned().collect()
     }
 
     /// The stored classes of a version, or else those that a node with the version reports.

@@ -12,6 +12,7 @@ use prometheus::IntCounter;
 use ractor::{Actor, ActorRef};
 use starling_domain::models::{OutputClasses, VersionSettings};
 use starling_domain::{Signature, Version};
+use starling_engine::Notes;
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::Device;
 use starling_engine::process::process_groups::ProcessGroups;
@@ -254,8 +255,8 @@ impl LoadedVersion {
         self.version.plan.packages.as_deref()
     }
 
-    pub(crate) fn warnings(&self) -> &[String] {
-        &self.version.plan.warnings
+    pub(crate) fn notes(&self) -> &Notes {
+        &self.version.plan.notes
     }
 
     /// Reason why requests wait longer than usual; `None` if they do not.

@@ -159,7 +159,7 @@ fn record_properties(plan: &mut VersionPlan, session: &ModelSession) {
     plan.classes = session.classes(&plan.file).unwrap_or_default();
     plan.engine_note = session.engine_note().map(str::to_owned);
     plan.packages = session.packages().map(str::to_owned);
-    plan.warnings = session.warnings().to_vec();
+    plan.notes = session.notes().clone();
     plan.takes_probes = session.takes_probes();
     // If a remote service's configuration is missing now, it may return later with any concurrency. Assume the maximum.
     let concurrency =
@@ -167,7 +167,8 @@ fn record_properties(plan: &mut VersionPlan, session: &ModelSession) {
     plan.remote = session.remote().map(|link| (link.clone(), concurrency(link)));
     let timeout = session.remote().and_then(|link| link.service().ok()?.timeout());
     if timeout.is_some_and(|timeout| plan.settings.max_run_time_millis > 0 && plan.max_run_time() < timeout) {
-        plan.warnings
+        plan.notes
+            .warnings
             .push("maxRunTime is shorter than the service's timeout, and ends its calls first".to_owned());
     }
 }

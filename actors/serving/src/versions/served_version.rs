@@ -11,6 +11,7 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, OutputClasses, VersionSettings};
+use starling_engine::Notes;
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::{self, Device};
 use starling_engine::error::{DeclinedStatus, RunFault};
@@ -85,8 +86,8 @@ pub(crate) struct VersionPlan {
     /// Set by the actor of the version if a Python model or its compiled form gives the outputs. Its class
     /// probabilities are then marked, so that Kafka streams still write them as one list.
     pub keeps_lists: bool,
-    /// The warnings of the first session.
-    pub warnings: Vec<String>,
+    /// The notes of the first session.
+    pub notes: Notes,
     /// The packages that the first session of a Python model has loaded.
     pub packages: Option<String>,
     pub classes: Vec<OutputClasses>,

@@ -14,6 +14,7 @@ use arc_swap::ArcSwap;
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, RpcReplyPort, SupervisionEvent};
 use starling_domain::Signature;
 use starling_domain::models::VersionSettings;
+use starling_engine::Notes;
 use starling_engine::bundle::ModelKind;
 use starling_engine::gpu::gpu_options::GpuOptions;
 use starling_engine::gpu::tensorrt::RunRows;
@@ -206,7 +207,7 @@ impl SupervisorState {
             unbatched: None,
             engine_note: None,
             packages: None,
-            warnings: Vec::new(),
+            notes: Notes::default(),
             classes: Vec::new(),
             mlflow_form: None,
             input_rules: InputRules::default(),

@@ -53,7 +53,7 @@ class Version:
         """For a fault that earlier releases have accepted, so that stored versions may have it."""
         if self.registered is None:
             raise Misfit(refusal)
-        versions.warn(warning)
+        versions.fault(warning)
 
     def may_add(self, output: str) -> bool:
         """Whether the model gets an output that earlier releases did not give it."""
@@ -143,6 +143,9 @@ class Loaded:
     misread: Sequence[Any] = ()
     # Sentences for the user who pushes the model. They name versions and columns, never values.
     warnings: Sequence[str] = ()
+    # Like `versions.fault` and `versions.detail`, but they count only if this way of calling the model is chosen.
+    faults: Sequence[str] = ()
+    details: Sequence[str] = ()
     # Whether one call keeps all the threads of its process busy.
     has_own_threads: bool = False
     # Whether `doubt` is None only because the user's code says so. Such code may keep state between calls.

@@ -28,6 +28,8 @@ WARN = warnings.warn
 differing: dict[str, tuple[str, str]] = {}
 # Further warnings about the environment.
 warned: list[str] = []
+# What the load has found, by the key in the description; see `Notes` in notes.rs.
+notes: dict[str, list[str]] = {"faults": [], "speed": [], "details": []}
 # Whether Starling installs what models ask for, and the file that lists the packages if it has done so for this one.
 installs = False
 listed_in: str | None = None
@@ -64,6 +66,26 @@ def note_writer(library: str, written: str, installed: str) -> None:
 def warn(sentences: str) -> None:
     if sentences not in warned and len(warned) < WARNINGS_MAX:
         warned.append(sentences)
+
+
+def fault(sentences: str) -> None:
+    """A reason why a stored version may predict wrongly, with the remedy. `starling status` shows it."""
+    note("faults", sentences)
+
+
+def speed(advice: str) -> None:
+    """`advice` completes "for more speed,", which a push prints."""
+    note("speed", advice)
+
+
+def detail(sentences: str) -> None:
+    """A fact that only `starling describe version` shows."""
+    note("details", sentences)
+
+
+def note(kind: str, text: str) -> None:
+    if text not in notes[kind] and len(notes[kind]) < WARNINGS_MAX:
+        notes[kind].append(text)
 
 
 def some_of(phrases: list[str]) -> str:

@@ -30,6 +30,17 @@ pub fn notice(may_mix_rows: Option<&str>, settings: &VersionSettings) -> Option<
     ))
 }
 
+/// The short form of [`notice`] for a push, which completes "for more speed,". `is_code` is set for a `model.py`.
+pub(crate) fn advice(is_code: bool, is_stateless: bool) -> &'static str {
+    match (is_code, is_stateless) {
+        (true, false) => {
+            "set `stateless = True` and `independent_rows = True` in model.py, if they are true of your code"
+        }
+        (true, true) => "set `independent_rows = True` in model.py, if that is true of your code",
+        (false, _) => "push it with --max-batch 64, if a prediction never depends on the other rows",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

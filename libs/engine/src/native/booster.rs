@@ -15,6 +15,7 @@ use starling_trees::{Link, Scorer, TreeError, unsupported};
 use super::CategoryCodes;
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
+use crate::Notes;
 use crate::bundle::options::read_option;
 use crate::bundle::{GOLDEN_FOLDER, IgnoreRules, Library, OPTIONS_FILE, PythonModelFormat};
 use crate::onnx::output_kind::OutputKind;
@@ -72,12 +73,12 @@ impl BoosterFile {
     }
 
     /// Refuses a new version whose predictions may be wrong. A stored version, which has a `registered` signature,
-    /// keeps loading and gets warnings.
+    /// keeps loading, with its faults.
     fn check_ambiguities(
         &self,
         booster: &mut Booster,
         registered: Option<&Signature>,
-    ) -> Result<Vec<String>, TreeError> {
+    ) -> Result<Notes, TreeError> {
         let mut ambiguities: Vec<TreeError> = Vec::new();
         if let Some(reason) = booster.mismatch_reason.take() {
             ambiguities.push(self.with_corruption_advice(reason));
@@ -107,11 +108,11 @@ impl BoosterFile {
             return Err(ambiguity.clone());
         }
 
-        let mut warnings: Vec<String> = ambiguities
+        let faults = ambiguities
             .iter()
             .map(|ambiguity| format!("its predictions may be wrong, so push it again: {ambiguity}"))
             .collect();
-        warnings.extend(booster.warning.take());
+        let mut warnings = Vec::from_iter(booster.warning.take());
 
         // Only XGBoost needs this warning. LightGBM stores the categories of every pandas column, so a feature without
         // stored categories was trained on plain numbers.
@@ -126,7 +127,7 @@ impl BoosterFile {
             ));
         }
 
-        Ok(warnings)
+        Ok(Notes { faults, warnings, ..Notes::default() })
     }
 
     /// Fails if the folder has other files that affect the model. Example inputs change the signature. Requirements
@@ -159,7 +160,7 @@ impl BoosterFile {
         registered: Option<&Signature>,
     ) -> Result<TreeModel, TreeError> {
         let mut booster = self.read(path)?;
-        let warnings = self.check_ambiguities(&mut booster, registered)?;
+        let notes = self.check_ambiguities(&mut booster, registered)?;
         self.check_is_alone(path)?;
         let inputs = inputs(&booster)?;
         let mut outputs = outputs(&booster, if self.is_xgboost { DataType::Fp32 } else { DataType::Fp64 })?;
@@ -204,7 +205,7 @@ impl BoosterFile {
                     .collect(),
                 refuses_unknown_categories: self.is_xgboost,
                 missing: booster.missing,
-                warnings,
+                notes,
             }),
             input_rules: InputRules {
                 accepts_null: true,

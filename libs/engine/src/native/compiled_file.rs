@@ -81,7 +81,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         feature_names,
         mlflow_form,
         classes,
-        mut warnings,
+        mut notes,
         environment,
         ..
     } = description;
@@ -107,7 +107,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         with_commas(check.test_rows)
     ));
     let untested = plan.own_code.as_ref().and_then(|code| code.branches.get(check.untested_branch?));
-    warnings.extend(untested.map(|(_, location)| {
+    notes.warnings.extend(untested.map(|(_, location)| {
         bounded(format!("The test rows took only one side of a condition {location}; add a row for the other side to the sample."))
     }));
     let needs_rows = check.needs_rows;
@@ -122,7 +122,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
             plan_file,
             file,
             note,
-            warnings,
+            notes,
             environment,
             classes,
             further_scores,

@@ -15,6 +15,7 @@ use starling_trees::{FeatureBytes, Link, Scorer, best_class};
 
 use super::CategoryCodes;
 use super::plan_scoring::PlanScoring;
+use crate::Notes;
 use crate::error::{DeclinedStatus, bounded};
 use crate::onnx::output_kind::OutputKind;
 use crate::runs::run_error::RunError;
@@ -61,7 +62,7 @@ pub(super) struct TreeScoring {
     /// A number that represents a missing value.
     pub missing: Option<f32>,
     /// Warnings for the user who pushes the model.
-    pub warnings: Vec<String>,
+    pub notes: Notes,
 }
 
 pub(super) struct Output {

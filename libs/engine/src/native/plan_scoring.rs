@@ -11,6 +11,7 @@ use starling_tensors::{bytes_elements, element_count, elements};
 use starling_trees::plan::{Column, Output, Plan, Refusal, RefusalKind};
 
 use super::model::{Input, RunThreads, encode, float_column, python_exception, refusal, width};
+use crate::Notes;
 use crate::runs::run_error::RunError;
 use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::input_rules::InputRules;
@@ -23,7 +24,7 @@ pub(super) struct PlanScoring {
     pub file: Bytes,
     /// Names the engine, and describes how the plan was checked.
     pub note: String,
-    pub warnings: Vec<String>,
+    pub notes: Notes,
     /// The packages with which it was compiled, if Starling has installed them.
     pub environment: Option<String>,
     /// For each output, the JSON list of the classes that its columns represent.

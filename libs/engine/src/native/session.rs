@@ -11,6 +11,7 @@ use starling_trees::InstructionSet;
 use super::CategoryCodes;
 use super::model::{Input, RunThreads, Scoring, TreeModel, float_column, width};
 use super::plan_scoring::PlanScoring;
+use crate::Notes;
 use crate::input_lengths::uneven_columns;
 use crate::message_tensors;
 use crate::onnx::output_kind::OutputKind;
@@ -77,10 +78,10 @@ impl TreeSession {
         }
     }
 
-    pub(crate) fn warnings(&self) -> &[String] {
+    pub(crate) fn notes(&self) -> &Notes {
         match &self.model.scoring {
-            Scoring::Trees(trees) => &trees.warnings,
-            Scoring::Plan(plan) => &plan.warnings,
+            Scoring::Trees(trees) => &trees.notes,
+            Scoring::Plan(plan) => &plan.notes,
         }
     }
 

@@ -10,10 +10,10 @@ use serde_json::Value;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 
+use crate::Notes;
 use crate::error::bounded;
 use crate::tensor::input_rules::InputRules;
 
-const WARNINGS_MAX: usize = 16;
 /// Appears in the engine note if the model has reproduced its training predictions. The engine note is the line that
 /// shows users which engine runs a version.
 pub const EQUALS_TRAINING: &str = "equal to the training predictions";
@@ -35,8 +35,7 @@ pub(crate) struct Description {
     pub classes: Vec<Option<Arc<str>>>,
     /// See [`crate::json_outputs`].
     pub json_outputs: Vec<String>,
-    /// Warnings to show to the user who pushes or runs the model.
-    pub warnings: Vec<String>,
+    pub notes: Notes,
     /// Python and the imported packages, with their versions.
     pub packages: String,
     /// Each package as `name==version` on a line, if Starling has installed the environment.
@@ -76,7 +75,8 @@ struct Described {
     mlflow_form: Option<String>,
     #[serde(default)]
     json_outputs: Vec<String>,
-    warnings: Vec<String>,
+    #[serde(flatten)]
+    notes: Notes,
     #[serde(default)]
     packages: String,
     environment: Option<Vec<String>>,
@@ -128,7 +128,7 @@ impl Description {
             mlflow_form: read.mlflow_form,
             classes,
             json_outputs: read.json_outputs,
-            warnings: read.warnings.into_iter().take(WARNINGS_MAX).map(bounded).collect(),
+            notes: read.notes.bounded(),
             packages: bounded(read.packages),
             environment: read.environment.map(|packages| packages.join("\n")),
             has_own_threads: read.has_own_threads,

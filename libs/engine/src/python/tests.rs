@@ -125,8 +125,8 @@ fn the_rows_of_a_table_share_a_call_only_as_far_as_it_is_declared() {
     let sorts = python_model("sample = [1.0, 2.0]\npredict = sorted\n");
     let flagged = python_model("independent_rows = True\nsample = [1.0, 2.0]\npredict = list\n");
     let inspection = runtime_with_python().inspect(sorts.path(), &VersionSettings::default()).unwrap();
-    let notice = inspection.notice.unwrap();
-    assert!(notice.contains("`independent_rows = True`") && notice.contains("--max-batch"), "{notice}");
+    assert_eq!(inspection.notice, None);
+    assert!(inspection.speed_note.unwrap().contains("`independent_rows = True`"));
     for (model, max_batch, expected) in [
         (&sorts, None, (false, 1)),
         (&sorts, Some(8), (true, 8)),

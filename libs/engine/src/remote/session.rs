@@ -14,6 +14,7 @@ use super::contract::Contract;
 use super::push::{ServiceDescription, describe_service, distinct};
 use super::sample::Sample;
 use super::{CallMetadata, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata, RemoteResponse};
+use crate::Notes;
 use crate::input_lengths::uneven_columns;
 use crate::onnx::output_kind::OutputKind;
 use crate::outputs::output_classes::{self, OwnOutput};
@@ -51,7 +52,7 @@ struct RemoteVersion {
     classes: Vec<OutputClasses>,
     /// The user's example rows. They are sent to the service only during a push.
     sample: Option<Sample>,
-    warnings: Vec<String>,
+    notes: Notes,
     /// The shape of the service's requests and responses: a [`Contract`] as JSON. Set only during a push.
     contract: Option<String>,
 }
@@ -136,7 +137,7 @@ impl RemoteSession {
             kinds,
             classes,
             sample,
-            warnings,
+            notes: Notes { warnings, ..Notes::default() },
             contract,
         });
         Ok(Self { version, requests: Vec::new(), terms: CallMetadata::default() })
@@ -146,8 +147,8 @@ impl RemoteSession {
         &self.version.classes
     }
 
-    pub(crate) fn warnings(&self) -> &[String] {
-        &self.version.warnings
+    pub(crate) fn notes(&self) -> &Notes {
+        &self.version.notes
     }
 
     pub(crate) fn contract(&self) -> Option<&str> {

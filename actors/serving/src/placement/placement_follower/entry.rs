@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::Epoch;
+use starling_engine::Notes;
 use starling_engine::VersionKey;
 use starling_engine::outputs::output_classes;
 use starling_timing::Backoff;
@@ -209,9 +210,9 @@ impl Entry {
                     report.packages.extend(version.packages().map(|text| (id, text.to_owned())));
                     report.remotes.extend(version.remote_service().map(|name| (id, name.to_owned())));
                     report.engines.extend(version.engine_note().map(|text| (id, text.to_owned())));
-                    report
-                        .warnings
-                        .extend((!version.warnings().is_empty()).then(|| (id, version.warnings().to_vec())));
+                    report.notes.extend(
+                        (*version.notes() != Notes::default()).then(|| (id, version.notes().clone())),
+                    );
                 }
                 Some(reason) => {
                     report.failed.insert(id, LoadFailure::new(reason, false));

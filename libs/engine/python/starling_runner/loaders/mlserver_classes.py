@@ -49,6 +49,7 @@ class ClassRuns:
             },
             "feature_names": [],
             "warnings": list(versions.notices()),
+            **versions.notes,
             "packages": versions.in_use(),
             "environment": versions.environment,
             "refuses_probes": True,

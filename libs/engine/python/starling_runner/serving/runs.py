@@ -207,6 +207,9 @@ class Runs:
         facts["json_outputs"] = [spec["name"] for spec in self.outputs if spec["name"] in self.json_outputs]
         facts["feature_names"] = list(self.loaded.feature_names)
         facts["warnings"] = [*versions.notices(), *self.loaded.warnings]
+        facts["faults"] = [*versions.notes["faults"], *self.loaded.faults]
+        facts["speed"] = versions.notes["speed"]
+        facts["details"] = [*versions.notes["details"], *self.loaded.details]
         facts["packages"] = versions.in_use()
         facts["environment"] = versions.environment
         facts["has_own_threads"] = self.loaded.has_own_threads

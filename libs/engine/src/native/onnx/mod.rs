@@ -19,6 +19,7 @@ use starling_trees::{Ensemble, Precision, Scorer, SplitTest, TreeError, unsuppor
 use super::model::{Output, OutputContents, Scoring, TreeModel, TreeScoring, encode};
 use super::session::request;
 use super::{TreeSession, agree, check_is_wanted};
+use crate::Notes;
 use crate::onnx::onnx_messages::{NodeProto, graph_of, has_operator};
 use crate::onnx::onnx_session::OnnxSession;
 use crate::runs::run_stop::RunStop;
@@ -81,7 +82,7 @@ fn compile(onnx: &mut OnnxSession, path: &Path, threads: usize) -> Result<TreeSe
             categories: Vec::new(),
             refuses_unknown_categories: false,
             missing: None,
-            warnings: Vec::new(),
+            notes: Notes::default(),
         }),
         output_kinds: onnx.output_kinds().to_vec(),
         input_rules: InputRules::default(),

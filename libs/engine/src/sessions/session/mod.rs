@@ -13,6 +13,7 @@ use starling_domain::Signature;
 use starling_domain::models::OutputClasses;
 
 use crate::LoadError;
+use crate::Notes;
 use crate::chain::ChainSession;
 use crate::devices::DeviceLimits;
 use crate::gpu::gpu_context::GpuContext;
@@ -370,15 +371,13 @@ impl ModelSession {
         }
     }
 
-    /// Warnings about a Python model that do not keep it from loading, such as another version of its
-    /// library.
-    pub fn warnings(&self) -> &[String] {
+    pub fn notes(&self) -> &Notes {
         match &self.engine {
-            Engine::Chain(chain) => chain.pickles().map_or(&[], Self::warnings),
-            Engine::Python(session) => &session.description.warnings,
-            Engine::Trees(session) => session.warnings(),
-            Engine::Remote(session) => session.warnings(),
-            Engine::Onnx(_) | Engine::Text(_) => &[],
+            Engine::Chain(chain) => chain.pickles().map_or(Notes::NONE, Self::notes),
+            Engine::Python(session) => &session.description.notes,
+            Engine::Trees(session) => session.notes(),
+            Engine::Remote(session) => session.notes(),
+            Engine::Onnx(_) | Engine::Text(_) => Notes::NONE,
         }
     }
 

@@ -385,6 +385,9 @@ pub async fn upload(
     if !answer.notice.is_empty() {
         output::note(&format!("warning: {model} {}: {}", answer.label, answer.notice));
     }
+    if !answer.speed_note.is_empty() {
+        output::note(&format!("note: {}", answer.speed_note));
+    }
     Ok(answer)
 }
 

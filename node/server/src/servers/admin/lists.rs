@@ -2,6 +2,7 @@
 //! unless the caller accepts the state of this node.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -308,6 +309,9 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
     };
 
     let classes = running.inference.classes(model, version);
+    let notes = running.inference.notes(model.name.as_str(), version.ordinal.get());
+    let warnings = BTreeSet::from_iter(notes.iter().flat_map(|notes| notes.warnings().cloned()));
+    let details = notes.iter().flat_map(|notes| notes.details.iter().cloned().chain(notes.speed_note()));
     VersionWire {
         model: model.name.to_string(),
         ordinal: version.ordinal.get(),
@@ -341,7 +345,8 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         engine: running.inference.engine(model.name.as_str(), version.ordinal.get()).unwrap_or_default(),
         packages: running.inference.packages(model.name.as_str(), version.ordinal.get()),
         locked_packages: version.packages.iter().flat_map(|list| list.lines()).map(str::to_owned).collect(),
-        warnings: running.inference.warnings(model.name.as_str(), version.ordinal.get()),
+        warnings: warnings.into_iter().collect(),
+        details: BTreeSet::from_iter(details).into_iter().collect(),
         batching_notice: running
             .inference
             .batching_notice(model.name.as_str(), version.ordinal.get())

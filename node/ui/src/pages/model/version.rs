@@ -108,6 +108,7 @@ fn facts(
             (row("Engine", html! { (engine) }))
             @for packages in &version.packages { (row("Packages", html! { (packages) })) }
             @if !version.locked_packages.is_empty() { (row("Locked", html! { (version.locked_packages.join(", ")) })) }
+            @for detail in &version.details { (row("Detail", html! { (detail) })) }
             @if !version.batching_notice.is_empty() { (row("Batching", html! { (version.batching_notice) })) }
         } }
     }

@@ -97,6 +97,7 @@ pub async fn describe(
     let warnings =
         visible.iter().flat_map(|it| it.warnings.iter().map(|text| format!("{}: {text}", it.label)));
     lines.extend(section("warnings", warnings));
+    lines.extend(section("details", only_version.iter().flat_map(|it| it.details.iter().cloned())));
     lines.extend(section("declined", declined_lines(server, name, visible).await.into_iter()));
     lines.extend(plots::section(&series, wanted.map_or("", |_| version.label.as_str())));
     let signal_lines = match wanted {

@@ -81,6 +81,7 @@ pub(crate) async fn push(
     let Inspection {
         signature,
         notice,
+        speed_note,
         process_bytes,
         native_bytes,
         packages,
@@ -131,7 +132,8 @@ pub(crate) async fn push(
     let notice = Some(notice).filter(|notice| !notice.is_empty());
     let shortage = lack_of_memory(running, &pushed.model, |ordinal| ordinal.get() == pushed.ordinal);
     let notices = [replaced, notice, ranking_notice, origin_notice, size_notice, shortage];
-    Ok(PushVersionResponse { notice: notices.into_iter().flatten().collect::<Vec<_>>().join("; "), ..pushed })
+    let notice = notices.into_iter().flatten().collect::<Vec<_>>().join("; ");
+    Ok(PushVersionResponse { notice, speed_note: speed_note.unwrap_or_default(), ..pushed })
 }
 
 /// Records where a version came from. Returns a notice if that fails, because the version is registered
@@ -425,6 +427,7 @@ async fn register(
         log_index: accepted.log_index.get(),
         changed: accepted.changed,
         notice: String::new(),
+        speed_note: String::new(),
     })
 }
 
