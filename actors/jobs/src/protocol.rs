@@ -80,6 +80,9 @@ pub struct WorkerRequest {
     /// `None` unless the job is a stream for which Kafka has stored an offset at some time.
     #[serde(default)]
     pub begun: Option<StartedStream>,
+    /// Describes which columns fed the inputs in the job's newest successful run; `None` if there is no such run.
+    #[serde(default)]
+    pub fed_before: Option<String>,
     pub task: WorkerTask,
 }
 

@@ -25,6 +25,9 @@ pub const RUNS_KEPT: usize = 10;
 pub const CANCELLED_SUFFIX: &str = " cancelled it";
 /// Prefix of [`Run::reason`] for a period that the schedule has skipped. Such a period is stored as a cancelled run.
 pub(super) const SKIPPED: &str = "it was skipped";
+/// Begins the warning of a run that fills a matrix in the order of its table, as the job's runs did before that was refused.
+pub const TABLE_ORDER_WARNING: &str =
+    "its columns feed a matrix in the order of the table, which the next release refuses";
 /// Name of the detail that holds a [`StartedStream`].
 const STARTED_STREAM_DETAIL: &str = "begun";
 
@@ -295,6 +298,11 @@ pub struct StoredPartition {
     pub index: LogIndex,
     /// Time of that entry, in microseconds of the log's time.
     pub changed_at_micros: u64,
+}
+
+/// The job's newest successful run that has scored rows.
+pub(crate) fn last_scored_run(job: &Resource) -> Option<Run> {
+    runs_of(job).into_iter().map(|stored| stored.run).rfind(|run| run.state == RunStage::Done && run.rows > 0)
 }
 
 /// Returns all runs of a job, the oldest first.

@@ -185,6 +185,7 @@ impl JobRunner {
             config: JobsConfig { python, ..config.clone() },
             log: None,
             begun: super::run::started_stream(resource),
+            fed_before: super::run::last_scored_run(resource).map(|run| run.fed),
             task,
         })
     }

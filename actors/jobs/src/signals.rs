@@ -16,7 +16,7 @@ use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Probe, Read
 
 use super::controller::{knows_locations, worker_nodes};
 use super::protocol::StreamReport;
-use super::run::{Partition, Run, RunStage, active_run, runs_of};
+use super::run::{Partition, Run, RunStage, TABLE_ORDER_WARNING, active_run, last_scored_run, runs_of};
 use super::scheduler::{WorkerNode, access_problem};
 use super::{Job, cron, periods, progress};
 
@@ -32,7 +32,8 @@ impl Monitored for Job {
         (Signal::StreamLag, stream_lags),
         (Signal::StreamErrors, stream_errors),
     ];
-    const FINDINGS: &'static [(&'static str, Probe)] = &[("jobRetrying", retrying_jobs)];
+    const FINDINGS: &'static [(&'static str, Probe)] =
+        &[("jobRetrying", retrying_jobs), ("jobNeedsMap", jobs_without_map)];
 }
 
 fn subject(job: &Resource) -> ObjectRef {
@@ -84,6 +85,15 @@ fn retrying_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
         Some(Reading::fact(subject(job), format!("its run is tried again after {tries} failures: {reason}")))
     };
     all_of::<Job>(cluster.state).filter_map(retrying).collect()
+}
+
+/// Reports jobs that work only while their table keeps its order of columns, until their manifest changes.
+fn jobs_without_map(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let relies_on_order = |job: &Arc<Resource>| {
+        let run = last_scored_run(job).filter(|run| run.revision == job.revision.get())?;
+        run.warning.contains(TABLE_ORDER_WARNING).then(|| Reading::fact(subject(job), run.warning))
+    };
+    all_of::<Job>(cluster.state).filter_map(relies_on_order).collect()
 }
 
 fn missing_dates(cluster: &ClusterView<'_>) -> Vec<Reading> {

@@ -11,7 +11,6 @@ use crate::typing::ColumnType;
 const ODD_VALUE: &str = "odd_value";
 const UNCLEAR_VALUE: &str = "unclear_value";
 const ABSENT_IN: &str = "absent_in";
-const HAS_OPEN_ORDER: &str = "has_open_order";
 const WRITTEN_AS: &str = "written_as";
 const JSON_TEXTS: &str = "json_texts";
 const CELLS: &str = "cells";
@@ -29,29 +28,17 @@ pub(crate) struct ColumnTraits {
     pub unclear_value: Option<String>,
     /// The first file that does not have the column.
     pub absent_in: Option<String>,
-    /// The column's position is unknown: no JSON row shows that it follows the column before it.
-    pub has_open_order: bool,
 }
 
 impl ColumnTraits {
     pub(crate) fn new(field: &Field) -> Self {
         let get = |key: &str| field.metadata().get(key).cloned();
-        Self {
-            odd_value: get(ODD_VALUE),
-            unclear_value: get(UNCLEAR_VALUE),
-            absent_in: get(ABSENT_IN),
-            has_open_order: get(HAS_OPEN_ORDER).is_some(),
-        }
+        Self { odd_value: get(ODD_VALUE), unclear_value: get(UNCLEAR_VALUE), absent_in: get(ABSENT_IN) }
     }
 
     pub(crate) fn attach_to(self, field: &Field) -> Field {
-        let order = self.has_open_order.then(String::new);
-        let all = [
-            (ODD_VALUE, self.odd_value),
-            (UNCLEAR_VALUE, self.unclear_value),
-            (ABSENT_IN, self.absent_in),
-            (HAS_OPEN_ORDER, order),
-        ];
+        let all =
+            [(ODD_VALUE, self.odd_value), (UNCLEAR_VALUE, self.unclear_value), (ABSENT_IN, self.absent_in)];
         let known = all.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
         let metadata = field.metadata().clone().into_iter().chain(known);
         field.clone().with_metadata(metadata.collect())
@@ -61,7 +48,7 @@ impl ColumnTraits {
     pub(crate) fn detach_from(field: &Field) -> Field {
         let mut metadata = field.metadata().clone();
         metadata.retain(|key, _| {
-            ![ODD_VALUE, UNCLEAR_VALUE, ABSENT_IN, HAS_OPEN_ORDER, ONLY_DECLARED, JSON_TEXTS, TEXT_FORM]
+            ![ODD_VALUE, UNCLEAR_VALUE, ABSENT_IN, ONLY_DECLARED, JSON_TEXTS, TEXT_FORM]
                 .contains(&key.as_str())
         });
         field.clone().with_metadata(metadata)

@@ -20,10 +20,10 @@ use starling_jobs::protocol::{
     EncodedPlan, PlanTask, RowRange, ScoreTask, StartedStream, StreamReport, TaskOutput, WorkerEvent,
     WorkerRequest, WorkerTask,
 };
-use starling_jobs::run::{PARTITIONS_MAX, UnknownCategories};
+use starling_jobs::run::{PARTITIONS_MAX, TABLE_ORDER_WARNING, UnknownCategories};
 use starling_jobs::{Delivery, Job, OnOutage, Write, dead_letters};
 use starling_reason::Reason;
-use starling_rows::mapping::MapOptions;
+use starling_rows::mapping::{MapOptions, TableOrder};
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{BatchHook, RowReceiver, quarantine_all, score};
 use starling_rows::sink::{
@@ -435,8 +435,9 @@ async fn plan_run(
     // Mistakes in the mapping show here already, because all parts have the columns of the plan.
     let discarded = Arc::new(Quarantine::new(None, u64::MAX));
     let source = planner.open(&selection).await?.with_losses(losses);
-    let scorer = pipeline.scorer(&source, &request.looked_up, &discarded)?;
+    let (scorer, table_order) = pipeline.scorer_in_any_order(&source, &request.looked_up, &discarded)?;
     let fed = scorer.mapping.describe_without_values(pipeline.model.inputs(), &pipeline.options);
+    let order_warning = check_order(table_order.as_ref(), &fed, request)?;
     batch.target.fit_to(planner.open(&selection).await?, &scorer.mapping.kept).await?;
 
     let mut choice = batch.choose_types(&source, &scorer.mapping.kept).await?;
@@ -444,6 +445,7 @@ async fn plan_run(
         choice.verify(source, heartbeat()).await?;
     }
     let (types, mut warnings) = choice.finish();
+    warnings.splice(..0, order_warning);
 
     if earlier_files.is_incomplete {
         warnings.insert(0, "the folders of other dates cannot be listed, so `onlyNew` may score their files again; allow listing them".into());
@@ -485,6 +487,24 @@ async fn plan_run(
     batch.planned(plan, fed, Some(Arc::unwrap_or_clone(types)), &warnings)
 }
 
+/// Refuses to fill a matrix in the order of the table, unless the job's newest successful run has read the same
+/// columns. Such a job is older than this check, and gets a warning.
+fn check_order(
+    order: Option<&TableOrder>,
+    fed: &str,
+    request: &WorkerRequest,
+) -> Result<Option<Reason>, Failure> {
+    let Some(order) = order else { return Ok(None) };
+    let advice = order.advice_for_job();
+    if request.fed_before.as_deref() == Some(fed) {
+        return Ok(Some(format!("{TABLE_ORDER_WARNING}; {advice}").into()));
+    }
+    let input = order.input_name();
+    Err(Failure(Permanent(format!(
+        "cannot determine in which order the columns feed the input '{input}'; {advice}"
+    ))))
+}
+
 /// Returns a function that keeps the node from ending this process as unresponsive.
 fn heartbeat() -> impl FnMut() {
     let mut reported_at = Instant::now();
@@ -508,7 +528,7 @@ async fn calibrate(
         let selection = Selection { limit: Some(rows), ..selection.clone() };
         let source = planner.open(&selection).await?;
         let discarded = Arc::new(Quarantine::new(None, u64::MAX));
-        let scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &discarded)?;
+        let (scorer, _) = pipeline.scorer_in_any_order(&source, &LookedUpColumns::default(), &discarded)?;
         let started = Instant::now();
         let mut calibration = Calibration::default();
         score(source.with_types(Arc::clone(types)), scorer, threads(), &mut calibration).await?;
@@ -565,7 +585,8 @@ async fn score_part(
         Source::open_part(plan, part, from..end, &selection, Arc::clone(&unreadable_lines)).await
     };
     let mut source = open(from).await?;
-    let mut scorer = pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine)?;
+    let (mut scorer, table_order) =
+        pipeline.scorer_in_any_order(&source, &LookedUpColumns::default(), &quarantine)?;
     let inputs = pipeline.model.inputs();
 
     let mapping = &scorer.mapping;
@@ -573,7 +594,10 @@ async fn score_part(
     let types = match plan.target.as_ref().and_then(|target| target.types.clone()) {
         Some(types) => Arc::new(types),
         None if plan.reads_database() => {
-            let (types, warnings) = batch.choose_types(&source, &mapping.kept).await?.finish();
+            // A database's columns are not known when the run is planned, so its runs store no `fed`.
+            let order_warning = check_order(table_order.as_ref(), "", request)?;
+            let (types, mut warnings) = batch.choose_types(&source, &mapping.kept).await?.finish();
+            warnings.splice(..0, order_warning);
             warning = batch.stored_warning(&warnings);
             types
         }

@@ -4,6 +4,7 @@ import csv
 import io
 import json
 import os
+import shlex
 import subprocess
 import tempfile
 import unittest
@@ -57,8 +58,8 @@ class Features(unittest.TestCase):
         odd = "id,a,b,c\n7,1,2,3\n8,4,?,6\n9,7,8,x\n"
         _, remarks = run("row", odd, code=2)
         self.assertIn("numbers: id, a; these may be numbers or not: b ('?'), c ('x')", remarks)
-        self.assertIn("such as --keep id, or all that are, such as --map a,b,c=X", remarks)
-        answers, remarks = rows("row", odd, "--keep", "id")
+        self.assertIn("such as --map a,b,c=X", remarks)
+        answers, remarks = rows("row", odd, "--keep", "id", "--map", "a,b,c=X")
         self.assertEqual(answers, [{"id": 7, "y": [1, 2, 3]}, {"id": 8, "y": [4, None, 6]}])
         self.assertIn("the model read X from a, b, c", remarks)
         self.assertIn("values such as '?' or '-', read as missing numbers: 1", remarks)
@@ -68,11 +69,19 @@ class Features(unittest.TestCase):
 
     def test_json_rows_may_leave_fields_out_and_none_moves(self):
         lines = '{"b": 2, "c": 3}\n{"a": 1, "b": 2, "c": 3}\n'
-        answers, _ = rows("row", lines, name="in.ndjson")
-        self.assertEqual(answers[1]["y"], [1, 2, 3])
-        shuffled = '{"a": 1, "b": 2, "c": 3}\n{"c": 3, "b": 2, "a": 1}\n'
-        _, remarks = run("row", shuffled, name="in.ndjson", code=2)
+        shuffled = '{"c": 3, "b": 2, "a": 1}\n'
+        answers, _ = rows("row", lines + shuffled, "--map", "a,b,c=X", name="in.ndjson")
+        self.assertEqual([answer["y"] for answer in answers[1:]], [[1, 2, 3]] * 2)
+
+    def test_named_columns_fill_a_matrix_only_in_the_order_that_is_stated(self):
+        table = "age,monthly fee,debt\n1,2,3\n"
+        _, remarks = run("row", table, code=2)
         self.assertIn("cannot determine in which order", remarks)
+        advice = shlex.split(remarks.rpartition(" add ")[2])
+        for content in (table, "debt,age,monthly fee\n3,1,2\n"):
+            self.assertEqual(rows("row", content, *advice)[0][0]["y"], [1, 2, 3])
+        self.assertEqual(rows("row", "f0,f1,f2\n1,2,3\n")[0][0]["y"], [1, 2, 3])
+        run("row", "f1,f0,f2\n2,1,3\n", code=2)
 
     def test_a_file_without_a_feature_is_named(self):
         (folder / "months").mkdir()
@@ -162,13 +171,13 @@ class FilesOfOtherPrograms(unittest.TestCase):
         self.assertIn("it has no sheet 'May' with rows; its sheets with rows are About, March, April", remarks)
 
     def test_row_names_of_r_are_no_feature(self):
-        answers, _ = rows("row", '"a","b","c"\n"1",5,6,7\n"2",8,9,10\n')
+        answers, _ = rows("row", '"V1","V2","V3"\n"1",5,6,7\n"2",8,9,10\n')
         self.assertEqual([(row["column_1"], row["y"]) for row in answers], [("1", [5, 6, 7]), ("2", [8, 9, 10])])
 
     def test_each_column_has_its_own_decimal_mark_also_in_sql(self):
         saved = "a;b;c\n1\u202f200,5;48.1375;12'500\n0,25;1,200.5;950\n"
         for options in ([], ["--query", "SELECT * FROM input WHERE c > 0"]):
-            answers, _ = rows("row", saved, *options)
+            answers, _ = rows("row", saved, *options, "--map", "a,b,c=X")
             self.assertEqual([row["y"] for row in answers], [[1200.5, 48.1375, 12500], [0.25, 1200.5, 950]])
 
     def test_a_late_json_key_is_a_column_or_is_named(self):

@@ -175,9 +175,9 @@ class DriftReferenceTest(unittest.TestCase):
         apply("Capture", "matrix", {})
         random = np.random.default_rng(5)
         train = pd.DataFrame({"id": range(110_000), "a": np.sort(random.normal(size=110_000)), "b": 1.0})
-        send("matrix", pd.DataFrame({"a": random.normal(size=500), "b": 2.0}))
-        self.assertIn("--ignore id", attempt("drift", "matrix", "--reference", table(train)).stderr)
-        found = drift("matrix", "--reference", folder / "train.parquet", "--ignore", "id")
+        send("matrix", pd.DataFrame({"f0": random.normal(size=500), "f1": 2.0}))
+        self.assertIn("--map a,b=x", attempt("drift", "matrix", "--reference", table(train)).stderr)
+        found = drift("matrix", "--reference", folder / "train.parquet", "--map", "a,b=x")
         verdicts = [(column["column"], column["source"], column["drifted"]) for column in found["columns"]]
         self.assertEqual(verdicts, [("x[2]", "b", True), ("x[1]", "a", False)])
         self.assertTrue(50_000 <= found["reference"]["rows"] <= 100_000, found)

@@ -79,7 +79,7 @@ class Factors(unittest.TestCase):
         with tempfile.NamedTemporaryFile("w", suffix=".csv") as file:
             file.write(table.getvalue())
             file.flush()
-            scored = list(csv.DictReader(io.StringIO(node.run("run", "credit", "--from", file.name, "--to", "-", "--factors", "2"))))
+            scored = list(csv.DictReader(io.StringIO(node.run("run", "credit", "--from", file.name, "--to", "-", "--map", "a,b,c,d,e,f=X", "--factors", "2"))))
         self.assertEqual([row["factor_1"] for row in scored], ["X[4]", "X[4]", "X[4]", "X[4]"])
         self.assertAlmostEqual(float(scored[0]["factor_2_value"]), CASE["factors"][0][1], delta=1e-5)
 

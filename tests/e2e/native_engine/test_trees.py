@@ -106,6 +106,7 @@ class XgboostFiles(TreeEngineTest):
         table = pd.concat([xgboost_rows(booster, NUMBERS)] * 10, ignore_index=True).astype(np.float32)
         table.to_parquet(self.folder / "rows.parquet")
         command = [BINARY, "run", self.saved(booster), "--from", "rows.parquet", "--to", "scores.parquet"]
+        command += ["--map", f"{','.join(table.columns)}=input"]
         subprocess.run(command, cwd=self.folder, check=True, capture_output=True)
         found = pd.read_parquet(self.folder / "scores.parquet").output
         np.testing.assert_allclose(found, booster.inplace_predict(table.to_numpy()), rtol=1e-6, atol=1e-6)

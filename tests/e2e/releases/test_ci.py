@@ -20,7 +20,7 @@ from recorded_server import RecordedServer, recorded
 
 IMAGES = np.fromfile(MODELS / "held_back.bin", dtype=np.uint8).reshape(-1, 65)[:, :64].astype(np.float32)
 # The model gives the second class probabilities of 0.12, 0.89, 0.99, 1.00, 0.72 and 0.03: one row is taken for the wrong class.
-HOLDOUT = "a,b,c,label\n1,1,1,0\n-1,-1,-1,1\n2,0,0,1\n0,-2,0,1\n0,0,0.5,0\n-1,0,0,0\n"
+HOLDOUT = "x1,x2,x3,label\n1,1,1,0\n-1,-1,-1,1\n2,0,0,1\n0,-2,0,1\n0,0,0.5,0\n-1,0,0,0\n"
 DIGITS = f"""
 apiVersion: starling/v1
 kind: Model
@@ -81,7 +81,7 @@ class Alone(unittest.TestCase):
                 self.assertIn(words, checks[name]["says"])
 
     def test_columns_feed_the_inputs_that_they_are_mapped_to(self):
-        code, checks, report = ci("churn.onnx", "--labels", "numbered.csv", "--map", "a,b,c=X", "--min", "auc=0.9")
+        code, checks, report = ci("churn.onnx", "--labels", "numbered.csv", "--map", "x1,x2,x3=X", "--min", "auc=0.9")
         self.assertEqual((code, checks.get("auc", {}).get("value")), (0, 1.0), report)
 
     def test_the_latency_check_fails_at_a_row_that_raises_unless_it_is_declined(self):
@@ -164,7 +164,7 @@ class EqualToScikitLearn(unittest.TestCase):
 
     def assert_metrics(self, model, labels, minimums, maximums, *flags):
         (folder / "fitted.onnx").write_bytes(model.SerializeToString())
-        pd.DataFrame(self.FEATURES, columns=["a", "b"]).assign(label=labels).to_csv(folder / "fitted.csv", index=False)
+        pd.DataFrame(self.FEATURES, columns=["x1", "x2"]).assign(label=labels).to_csv(folder / "fitted.csv", index=False)
         limits = [f"--min={name}={value - 0.01}" for name, value in minimums.items()]
         limits += [f"--max={name}={value + 0.01}" for name, value in maximums.items()]
         code, checks, report = ci("fitted.onnx", "--labels", "fitted.csv", *limits, *flags)

@@ -8,6 +8,7 @@ use starling_reason::Reason;
 use starling_tensors::missing::Substitute;
 use starling_tensors::names::NameIndex;
 
+use super::TableOrder;
 use crate::RowsError;
 use crate::column::{ColumnTraits, holds_images, is_only_declared};
 use crate::model::{ColumnSpec, Element};
@@ -155,6 +156,18 @@ enum Kind {
 
 /// Finds a column for each input, and decides which columns are copied to the output.
 pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Result<Mapping, RowsError> {
+    match plan_in_any_order(all, inputs, options)? {
+        (mapping, None) => Ok(mapping),
+        (_, Some(order)) => Err(order.refusal()),
+    }
+}
+
+/// Like [`plan`], but fills a matrix in the order of the table if no names decide, and reports that.
+pub fn plan_in_any_order(
+    all: &[FieldRef],
+    inputs: &[ColumnSpec],
+    options: &MapOptions,
+) -> Result<(Mapping, Option<TableOrder>), RowsError> {
     let columns = &Vec::from_iter(all.iter().filter(|column| !is_only_declared(column)).cloned());
     let names = Names::new(columns.iter().map(|column| column.name().as_str()));
     let input_names = Names::new(inputs.iter().map(|spec| spec.name.as_str()));
@@ -209,6 +222,7 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
     let has_one_required_input = inputs.iter().filter(|input| !input.optional).count() == 1;
 
     // `--map` and matching names come first. A model's only required input may then take the remaining columns.
+    let mut table_order = None;
     match missing[..] {
         [] => {}
         [index] if has_one_required_input => {
@@ -221,8 +235,7 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
                 columns.iter().filter(|column| !used.contains(column.name()) && !is_row_label(column.name()));
             let free: Vec<&FieldRef> = free.collect();
             let feed = feed_from_remaining_columns(&inputs[index], &free)?;
-            require_order(&feed, columns, &inputs[index])?;
-            require_names_in_place(&feed, &names, &inputs[index])?;
+            table_order = TableOrder::new(&inputs[index], &feed);
             feeds[index] = Some(feed);
         }
         _ => {
@@ -246,7 +259,7 @@ pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Re
         require_readable(feed.columns().iter().filter_map(|name| columns.get(names.find(name)?)), input)?;
     }
 
-    Ok(Mapping { feeds, kept })
+    Ok((Mapping { feeds, kept }, table_order))
 }
 
 /// Names that are searched many times, by the rule of [`similar_names`].
@@ -284,47 +297,19 @@ impl<'a> Names<'a> {
     }
 }
 
-/// For each named column of a matrix, the index of the table's column with that name.
-fn matching_columns(input: &ColumnSpec, names: &Names<'_>) -> Vec<Option<usize>> {
-    names.assign(input.column_names.iter().map(String::as_str))
-}
-
 /// Feeds a matrix by the names of its columns, if the table has all of them.
 fn by_column_names(input: &ColumnSpec, names: &Names<'_>) -> Option<InputColumns> {
     if input.column_names.is_empty() {
         return None;
     }
-    let found = matching_columns(input, names).into_iter().map(|index| Some(names.list[index?].to_owned()));
+    let found = names
+        .assign(input.column_names.iter().map(String::as_str))
+        .into_iter()
+        .map(|index| Some(names.list[index?].to_owned()));
     Some(match <[String; 1]>::try_from(found.collect::<Option<Vec<String>>>()?) {
         Ok([only]) => InputColumns::Column(only),
         Err(several) => InputColumns::Columns(several),
     })
-}
-
-/// Refuses to feed a matrix by position if a column that is named like one of its features would be out of position.
-fn require_names_in_place(
-    feed: &InputColumns,
-    names: &Names<'_>,
-    input: &ColumnSpec,
-) -> Result<(), RowsError> {
-    let fed = feed.columns();
-    if fed.len() != input.column_names.len() {
-        return Ok(());
-    }
-    let mut found = matching_columns(input, names).into_iter().zip(fed);
-    if found.all(|(index, fed)| index.is_none_or(|index| names.list[index] == fed)) {
-        return Ok(());
-    }
-    let description = "only some columns are named like the features of the model, and their order differs";
-    Err(RowsError::quoting(
-        description,
-        format!(
-            "{description}. The model has {}. The table has {}. Rename the columns, or list them in the model's order with --map COLUMN,COLUMN,…={} (`map:` in a job)",
-            listed(input.column_names.iter().map(String::as_str)),
-            listed(names.list.iter().copied()),
-            input.name
-        ),
-    ))
 }
 
 /// Gives a column of images that feeds nothing yet to the only required bytes input without a column.
@@ -357,30 +342,6 @@ fn can_fill(column: &FieldRef, input: &ColumnSpec) -> bool {
 /// Number of values that the input takes from each row; `None` for any number.
 fn values_of_row(input: &ColumnSpec) -> Option<i64> {
     input.row_axes().iter().try_fold(1, |all, length| (*length >= 0).then_some(all * length))
-}
-
-/// Refuses columns side by side if their order is unknown, as it may be in JSON files.
-fn require_order(feed: &InputColumns, columns: &[FieldRef], input: &ColumnSpec) -> Result<(), RowsError> {
-    let InputColumns::Columns(fed) = feed else { return Ok(()) };
-    let fed_names: HashSet<&String> = fed.iter().collect();
-    let indexes: Vec<usize> =
-        (0..columns.len()).filter(|index| fed_names.contains(columns[*index].name())).collect();
-    let is_order_unknown = indexes.windows(2).any(|pair| {
-        columns[pair[0] + 1..=pair[1]].iter().any(|column| ColumnTraits::new(column).has_open_order)
-    });
-    if is_order_unknown {
-        Err(RowsError::quoting(
-            format!("cannot determine in which order the columns feed the input '{}'", input.name),
-            format!(
-                "cannot determine in which order these columns feed the input '{name}': {}. --map {}={name} sets the order",
-                listed(fed.iter().map(String::as_str)),
-                fed.join(","),
-                name = input.name
-            ),
-        ))
-    } else {
-        Ok(())
-    }
 }
 
 /// Refuses columns that a file does not have, or whose numbers can be read in two ways.
@@ -500,8 +461,7 @@ fn feed_from_remaining_columns(input: &ColumnSpec, free: &[&FieldRef]) -> Result
             format!("--keep names the columns that are not features, such as --keep {}", others.join(","))
         }
         _ => format!(
-            "Name the columns that are not features, such as --keep {}, or all that are, such as --map {}={name}",
-            others.join(","),
+            "Name the features in the order of the training, such as --map {}={name}",
             features.join(",")
         ),
     };
@@ -593,10 +553,12 @@ mod tests {
             mapping.map(|mapping| mapping.feeds[0].columns().join(",")).map_err(|error| error.to_string())
         };
         assert_eq!(fed(&["tenure", "id", "Age", "income"]).unwrap(), "Age,income,tenure");
-        assert_eq!(fed(&["c", "a", "b"]).unwrap(), "c,a,b");
-        assert_eq!(fed(&["age", "salary", "tenure"]).unwrap(), "age,salary,tenure");
-        let refusal = fed(&["tenure", "age", "salary"]).unwrap_err();
-        assert!(refusal.contains("has age, income, tenure. The table has tenure, age, salary."), "{refusal}");
+        assert_eq!(fed(&["f0", "f1", "f2"]).unwrap(), "f0,f1,f2");
+        for header in [["c", "a", "b"], ["age", "salary", "tenure"], ["tenure", "age", "salary"]] {
+            let refusal = fed(&header).unwrap_err();
+            assert!(refusal.contains("calls its features age, income, tenure."), "{refusal}");
+            assert!(refusal.ends_with(&format!("--map {}=x", header.join(","))), "{refusal}");
+        }
     }
 
     #[test]
@@ -636,10 +598,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_stacked_into_the_only_matrix() {
+    fn what_is_left_fills_the_only_matrix_only_if_any_order_is_allowed() {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let keep = MapOptions { keep: Some(names(&["CUSTOMER_ID", "customer_id"])), ..MapOptions::default() };
-        let mapping = plan(&customers(), &matrix, &keep).unwrap();
+        let refused = plan(&customers(), &matrix, &keep).unwrap_err().to_string();
+        assert!(refused.ends_with("add --map 'Tenure,Monthly Charges=X'"), "{refused}");
+        let (mapping, order) = plan_in_any_order(&customers(), &matrix, &keep).unwrap();
+        assert!(order.unwrap().advice_for_job().contains(r#"`map: {"X":["Tenure","Monthly Charges"]}`"#));
         assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["Tenure", "Monthly Charges"]))]);
         assert_eq!(mapping.kept, ["customer_id"]);
 
@@ -647,7 +612,7 @@ mod tests {
         assert!(refused.contains(
             "takes 2 values of numbers from each row; there are 3 of numbers: customer_id, Tenure"
         ));
-        assert!(refused.contains("--keep"), "{refused}");
+        assert!(refused.contains("--map"), "{refused}");
     }
 
     #[test]
@@ -656,7 +621,7 @@ mod tests {
         let table = columns(&[("a", DataType::Int64), ("b", DataType::Float64), (label, DataType::Int64)]);
         for width in [2, -1] {
             let matrix = [input("X", Element::Fp32, &[-1, width])];
-            let mapping = plan(&table, &matrix, &MapOptions::default()).unwrap();
+            let (mapping, _) = plan_in_any_order(&table, &matrix, &MapOptions::default()).unwrap();
             assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["a", "b"]))]);
         }
         let maps = vec![(names(&[label]), "X".to_owned())];
@@ -676,10 +641,10 @@ mod tests {
         let mut table = columns(&[("id", DataType::Int64), ("a", DataType::Int64), ("plan", DataType::Utf8)]);
         table.push(in_doubt("b", "?"));
         let refused = plan(&table, &matrix, &MapOptions::default()).unwrap_err().to_string();
-        let expected = "there are 2 of numbers: id, a; these may be numbers or not: b ('?'). Name the columns that are not features, such as --keep id, or all that are, such as --map a,b=X";
+        let expected = "there are 2 of numbers: id, a; these may be numbers or not: b ('?'). Name the features in the order of the training, such as --map a,b=X";
         assert!(refused.ends_with(expected), "{refused}");
         let keep = MapOptions { keep: Some(names(&["id"])), ..MapOptions::default() };
-        let mapping = plan(&table, &matrix, &keep).unwrap();
+        let (mapping, _) = plan_in_any_order(&table, &matrix, &keep).unwrap();
         assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["a", "b"]))]);
     }
 
@@ -687,7 +652,7 @@ mod tests {
     fn a_column_called_like_a_matrix_does_not_fill_it() {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let table = columns(&[("x", DataType::Int64), ("y", DataType::Int64)]);
-        let mapping = plan(&table, &matrix, &MapOptions::default()).unwrap();
+        let (mapping, _) = plan_in_any_order(&table, &matrix, &MapOptions::default()).unwrap();
         assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["x", "y"]))]);
     }
 
@@ -700,7 +665,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_side_by_side_need_an_order_and_all_files_need_them() {
+    fn all_files_need_the_columns_of_a_matrix() {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let with = |traits: ColumnTraits| {
             let first = Arc::new(Field::new("a", DataType::Int64, true));
@@ -709,8 +674,6 @@ mod tests {
         let refused = |traits: ColumnTraits| {
             plan(&with(traits), &matrix, &MapOptions::default()).unwrap_err().to_string()
         };
-        let open = refused(ColumnTraits { has_open_order: true, ..ColumnTraits::default() });
-        assert!(open.ends_with("feed the input 'X': a, b. --map a,b=X sets the order"), "{open}");
         let absent = refused(ColumnTraits { absent_in: Some("may.csv".into()), ..ColumnTraits::default() });
         assert_eq!(absent, "may.csv: it has no column 'b', which feeds the input 'X'");
         let ambiguous_number_error =

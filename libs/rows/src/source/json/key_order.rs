@@ -4,17 +4,10 @@ use std::collections::{BTreeSet, HashSet};
 
 use indexmap::IndexSet;
 
-/// A column. `is_open` means that its position is uncertain: no row shows that it follows the column before it.
-#[derive(Debug, PartialEq, Eq)]
-pub(in crate::source) struct OrderedColumn {
-    pub name: String,
-    pub is_open: bool,
-}
-
 /// `rows` yields the field names of each object, in their order.
 pub(in crate::source) fn from_rows<'a, Names: Iterator<Item = &'a str>>(
     rows: impl Iterator<Item = Names>,
-) -> Vec<OrderedColumn> {
+) -> Vec<String> {
     let mut names = IndexSet::new();
     let mut follows = HashSet::new();
     let mut last = Vec::new();
@@ -48,13 +41,8 @@ pub(in crate::source) fn from_rows<'a, Names: Iterator<Item = &'a str>>(
     }
 
     // These columns appear in contradictory orders in different rows. Any order will do.
-    let certain = order.len();
     order.extend((0..names.len()).filter(|name| in_degree[*name] > 0));
-    let is_open = |index: usize| {
-        index > 0 && (index >= certain || !follows.contains(&(order[index - 1], order[index])))
-    };
-    let ordered = |index: usize| OrderedColumn { name: names[order[index]].clone(), is_open: is_open(index) };
-    (0..order.len()).map(ordered).collect()
+    order.into_iter().map(|index| names[index].clone()).collect()
 }
 
 #[cfg(test)]
@@ -62,18 +50,17 @@ mod tests {
     use super::*;
 
     fn detected(rows: &[&str]) -> String {
-        let order = from_rows(rows.iter().map(|row| row.split(' ')));
-        order.iter().map(|one| format!("{}{} ", if one.is_open { "?" } else { "" }, one.name)).collect()
+        from_rows(rows.iter().map(|row| row.split(' '))).join(" ")
     }
 
     #[test]
     fn fields_that_rows_leave_out_find_their_position() {
         for (rows, expected) in [
-            (&["id a b", "id a b"][..], "id a b "),
-            (&["id b c", "id a b c"], "id a b c "),
-            (&["id b", "id a"], "id b ?a "),
-            (&["id a b", "id b a"], "id ?a ?b "),
-            (&["id a b", "error"], "id a b ?error "),
+            (&["id a b", "id a b"][..], "id a b"),
+            (&["id b c", "id a b c"], "id a b c"),
+            (&["id b", "id a"], "id b a"),
+            (&["id a b", "id b a"], "id a b"),
+            (&["id a b", "error"], "id a b error"),
         ] {
             assert_eq!(detected(rows), expected, "{rows:?}");
         }

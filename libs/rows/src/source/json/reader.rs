@@ -18,7 +18,7 @@ use serde_json::{Map, Value};
 use crate::RowsError;
 use crate::column::ColumnTraits;
 use crate::source::json::absent_keys::{self, AbsentCells};
-use crate::source::json::key_order::{self, OrderedColumn};
+use crate::source::json::key_order;
 use crate::source::text::columns::TextColumn;
 use crate::source::text::opened::ByteSource;
 use crate::source::text::table::{RawRows, RowReader};
@@ -45,7 +45,7 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
         values.entry(name).or_default().push(value);
     }
 
-    let column = |OrderedColumn { name, is_open }: OrderedColumn| {
+    let column = |name: String| {
         let values = values.remove(&name)?;
         let mut seen = SeenKinds::default();
         values.iter().for_each(|value| seen.add(value));
@@ -64,7 +64,7 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
 
         // A text column that may be numeric records its first value that is not a number, or "" if it has no values.
         let odd_value = may_be_number.then(|| other.unwrap_or_default());
-        let traits = ColumnTraits { odd_value, has_open_order: is_open, ..ColumnTraits::default() };
+        let traits = ColumnTraits { odd_value, ..ColumnTraits::default() };
         Some(TextColumn { name, kind, nested, has_values, traits })
     };
     Ok(order.into_iter().filter_map(column).collect())

@@ -80,7 +80,6 @@ impl TextColumn {
         let odd = texts.map(|one| one.traits.odd_value.clone().unwrap_or_else(|| "text".to_owned())).next();
         self.traits.odd_value = if kind == ColumnType::Text && !is_certainly_text { odd } else { None };
         self.traits.unclear_value = self.traits.unclear_value.take().or(other.traits.unclear_value);
-        self.traits.has_open_order |= other.traits.has_open_order;
         self.kind = kind;
     }
 }
