@@ -78,10 +78,9 @@ impl Admin {
             model: model.to_owned(),
             label: label.to_owned(),
             settings,
-            sha256: String::new(),
             size_bytes: bytes.len() as u64,
-            origin: None,
             request_id: request_id(),
+            ..push_version_request::Header::default()
         };
         let mut parts = vec![push_version_request::Part::Header(header)];
 

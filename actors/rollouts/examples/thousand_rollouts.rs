@@ -121,6 +121,7 @@ fn start_rollout(log: &mut FakeRaftLog, number: usize) -> Result<()> {
             packages: None,
             contract: None,
             json_outputs: Box::default(),
+            column_order: Box::default(),
             model: model.parse()?,
             label: None,
             digest: ArtifactDigest::new([7; 32]),

@@ -68,6 +68,7 @@ impl Log {
                 packages: None,
                 contract: None,
                 json_outputs: Box::default(),
+                column_order: Box::default(),
                 model: MODEL.parse().unwrap(),
                 label: None,
                 digest: ArtifactDigest::new([7; 32]),

@@ -199,6 +199,7 @@ impl Node {
             packages: None,
             contract: None,
             json_outputs: Box::default(),
+            column_order: Box::default(),
             model: model.parse().unwrap(),
             label: None,
             digest,

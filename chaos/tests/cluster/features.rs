@@ -10,7 +10,7 @@ use starling_chaos::wait;
 use crate::site;
 
 /// Feature level of this binary.
-const LEVEL: u32 = 20;
+const LEVEL: u32 = 21;
 /// A feature level that this binary does not support yet.
 const NEXT_LEVEL: u32 = LEVEL + 1;
 /// Many times the interval at which the leader checks its members.

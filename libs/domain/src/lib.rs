@@ -80,6 +80,9 @@ impl Command {
                 | MemberCommand::RemoveLost { .. }
                 | MemberCommand::NoteRestoredDisk { .. },
             ) => handover::HANDOVER_SINCE,
+            Self::Model(ModelCommand::RegisterVersion { column_order, .. }) if !column_order.is_empty() => {
+                models::INHERITANCE_SINCE
+            }
             Self::Model(ModelCommand::RegisterVersion { json_outputs, .. }) if !json_outputs.is_empty() => {
                 models::JSON_OUTPUTS_SINCE
             }

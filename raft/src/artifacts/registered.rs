@@ -92,6 +92,7 @@ mod tests {
             packages: None,
             contract: None,
             json_outputs: Vec::new(),
+            column_order: Vec::new(),
         };
 
         let mut models = Models::default();

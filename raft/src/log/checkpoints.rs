@@ -178,6 +178,7 @@ mod tests {
                 packages: None,
                 contract: None,
                 json_outputs: Box::default(),
+                column_order: Box::default(),
                 model: model(),
                 label: None,
                 digest: ArtifactDigest::new([1; 32]),

@@ -125,14 +125,28 @@ class NamedColumns(unittest.TestCase):
             self.assertRegex(node.run("compare", "both", *labels), rf"the same {len(rows)} rows\n.*\ny +0 ")
         node.run("ci", folder / file, *COLUMNS, "--against", "both")
 
-    def test_a_push_with_other_names_does_not_reorder_the_columns_of_the_live_version(self):
+    def test_only_a_version_that_has_served_lends_its_names(self):
         file = saved("echo.onnx", ECHO)
-        versions = {"v1": {"artifact": file.name}, "v2": {"artifact": file.name, "columns": NAMES}}
-        apply("Model", "rivals", versions=versions, route={"v1": 100}, passThrough=["x"])
-        node.run("model", "push", "rivals", file, "--label", "v3", "--columns", ",".join(NAMES[::-1]))
-        self.assertEqual(predict("rivals", BY_NAME), {"y": [1, 2, 3], **BY_NAME})
-        self.assertEqual(predict("rivals/versions/v3", BY_NAME)["y"], [3, 2, 1])
-        self.assertEqual(predict("rivals", {"x": [1, 2, 3]}), {"y": [1, 2, 3]})
+        apply("Model", "lent", versions={"v1": {"artifact": file.name}}, route={"v1": 100}, passThrough=["x"])
+
+        def assert_refused():
+            tensors = [{"name": name, "datatype": "FP32", "shape": [1], "data": [1]} for name in NAMES]
+            for path, body in (("/v1/models/lent:predict", BY_NAME), ("/v2/models/lent/infer", {"inputs": tensors})):
+                status, _, answer = node.ask("POST", path, json.dumps(body).encode())
+                self.assertEqual(status, 400, answer)
+                self.assertIn("v1 takes the matrix 'x' and has no column names", answer.decode())
+            self.assertEqual(predict("lent", {"x": [1, 2, 3]}), {"y": [1, 2, 3], "x": [1, 2, 3]})
+
+        for label, names in (("v2", NAMES[::-1]), ("v3", NAMES)):
+            node.run("model", "push", "lent", file, "--label", label, "--columns", ",".join(names))
+            node.wait_until_ready("lent", label)
+            assert_refused()
+        apply("Model", "lent", route={"v1": 100}, shadows=[{"version": "v2"}], passThrough=["x"])
+        assert_refused()
+        for weights in (["v1=90", "v3=10"], ["v1=100"]):
+            node.run("route", "set", "lent", *weights)
+            self.assertEqual(predict("lent/versions/v1", BY_NAME), {"y": [1, 2, 3], **BY_NAME})
+        self.assertEqual(predict("lent/versions/v2", BY_NAME)["y"], [3, 2, 1])
 
     def test_a_version_without_traffic_does_not_change_how_rows_without_names_are_read(self):
         node.serve("live", "v1", identity([("x", "y", "FP32", [-1, 2])]))
@@ -154,17 +168,6 @@ class NamedColumns(unittest.TestCase):
             with self.subTest("a request that names the version is read for it", label=label):
                 predict(f"live/versions/{label}", [own_row] if label == "envelopes" else {"instances": [own_row]})
             node.run("model", "delete", "live", "--version", label)
-
-    def test_only_callers_that_send_the_matrix_hold_up_a_rollout_that_reorders_it(self):
-        file = saved("echo.onnx", ECHO)
-        for model, body in (("by-name", BY_NAME), ("by-position", {"instances": [[1, 2, 3]]})):
-            node.serve(model, "v1", file, *COLUMNS)
-            predict(model, body)
-            apply("Model", model, versions={"v2": {"artifact": file.name, "columns": NAMES[::-1]}})
-        plan = {"to": "v2", "strategy": {"canary": {"steps": [{"weight": "100%", "pause": "0s"}]}}, "gates": []}
-        apply("Rollout", "reordered", model="by-name", **plan)
-        with self.assertRaisesRegex(AssertionError, "1 of 1 requests"):
-            apply("Rollout", "refused", model="by-position", **plan)
 
     def test_a_rule_for_the_matrix_hides_its_columns(self):
         versions = {"v1": {"artifact": saved("echo.onnx", ECHO).name, "columns": NAMES}}
@@ -211,9 +214,7 @@ class NamedColumns(unittest.TestCase):
         for header, row in [
             ("tenure,age,income", "3,1,2"),
             ("id,Income,TENURE,age", "9,2,3,1"),
-            # Position decides if no name contradicts it.
-            ("a,b,c", "1,2,3"),
-            ("age,salary,tenure", "1,2,3"),
+            ("f0,f1,f2", "1,2,3"),
         ]:
             for way, done, written in by_every_way(header, row):
                 with self.subTest(way, header=header):
@@ -223,10 +224,7 @@ class NamedColumns(unittest.TestCase):
         for way, done, written in by_every_way("income,age,years", "2,1,3"):
             with self.subTest(way, header="income,age,years"):
                 self.assertNotEqual(done.returncode, 0, written)
-                # A job's error enters the Raft log, so the names from its table are only in the node's log.
-                said = " ".join((node.run("logs") if way == "job" else done.stdout + done.stderr).split())
-                self.assertRegex(said, r"age\W+income\W+(and )?tenure")
-                self.assertRegex(said, r"income\W+age\W+(and )?years")
+                self.assertRegex(" ".join((done.stdout + done.stderr).split()), r"map.*income\W+age\W+years")
 
     def test_a_booster_with_names_takes_the_matrix_of_one_without(self):
         for label, features in [("named", TABLE), ("plain", TABLE.to_numpy())]:

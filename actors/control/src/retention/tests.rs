@@ -152,6 +152,7 @@ fn one_version_stays_for_a_field_that_newer_ones_have_dropped() {
             packages: None,
             contract: None,
             json_outputs: Box::default(),
+            column_order: Box::default(),
             model: "m".parse().unwrap(),
             label: None,
             digest: ArtifactDigest::new([8; 32]),

@@ -62,7 +62,10 @@ fn instance_kind(device: DeviceKind) -> Kind {
 /// fields of those lookups are added.
 fn caller_inputs<'a>(model: &RoutedModel, version: &'a RoutedVersion) -> Cow<'a, [TensorSpec]> {
     let schema = &model.schema;
-    let own = Cow::Borrowed(&version.version.signature.inputs[..]);
+    let mut own = Cow::Borrowed(&version.version.signature.inputs[..]);
+    if !version.version.column_order.is_empty() {
+        version.version.sort_as_sent(own.to_mut());
+    }
     if !schema.has_lookups() {
         return own;
     }

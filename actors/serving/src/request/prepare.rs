@@ -181,14 +181,16 @@ impl Prepared {
         Candidates::require_candidates(schema, context, request)?;
         let classification = Classification::new(request)?;
         classification.check(&routed.version.version.signature.outputs)?;
+        // If the node has joined the caller's JSON fields into one 2-D tensor, all fields count as sent.
+        let sent = if context.as_sent.has_joined_columns {
+            SentFields::All
+        } else {
+            SentFields::new(schema, request)
+        };
+        schema.read_matrix(request, &routed.version.version)?;
         Ok(Self {
             logged_id: request.id[..request.id.floor_char_boundary(LOGGED_ID_BYTES_MAX)].into(),
-            // If the node has joined the caller's JSON fields into one 2-D tensor, all fields count as sent.
-            sent: if context.as_sent.has_joined_columns {
-                SentFields::All
-            } else {
-                SentFields::new(schema, request)
-            },
+            sent,
             has_listed_outputs: !request.outputs.is_empty(),
             classification,
             ..Self::default()

@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use starling_domain::models::{DataType, NameFinder, TensorSpec};
+use starling_domain::models::{DataType, NameFinder, NamedMatrix, TensorSpec};
 use starling_domain::{Signature, Version};
 use starling_engine::message_tensors::{cast_input, retain_inputs};
 use starling_engine::{InferError, named_columns};
@@ -41,18 +41,70 @@ impl RequestSchema {
         }
     }
 
+    /// Splits a sent matrix into named columns if callers send it in another order than the version's own. Whatever
+    /// reads the request afterwards then goes by the names.
+    pub(crate) fn read_matrix(
+        &self,
+        request: &mut ModelInferRequest,
+        version: &Version,
+    ) -> Result<(), InferError> {
+        if version.column_order.is_empty() {
+            return Ok(());
+        }
+        self.split_matrix(request, &version.column_order, version)
+    }
+
+    fn split_matrix(
+        &self,
+        request: &mut ModelInferRequest,
+        sent_columns: &[String],
+        version: &Version,
+    ) -> Result<(), InferError> {
+        let Some(own) = &version.signature.matrix else {
+            return Ok(());
+        };
+        let is_sent = request.inputs.iter().any(|input| own.is(&input.name, &input.shape));
+        let is_as_sent =
+            |it: &&NamedMatrix| it.is(&own.input.name, &own.input.shape) && it.columns == sent_columns;
+        match self.matrices.iter().find(is_as_sent) {
+            Some(matrix) if is_sent && own.columns != sent_columns => named_columns::split(request, matrix),
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses named columns in place of a matrix for whose columns the version has no names.
+    fn require_names(&self, request: &ModelInferRequest, version: &Version) -> Result<(), InferError> {
+        let rejected = self.rejected_names.iter().filter(|(ordinal, _)| *ordinal == version.ordinal);
+        for matrix in rejected.map(|(_, index)| &self.matrices[*index]) {
+            let name = &matrix.input.name;
+            let sent = || request.inputs.iter().map(|input| input.name.as_str());
+            let is_column = |sent: &str| matrix.has_column(sent) && !version.signature.knows_input(sent);
+            if sent().all(|sent| sent != name) && sent().any(is_column) {
+                return Err(InferError::InvalidArgument(format!(
+                    "{} takes the matrix '{name}' and has no column names; send the matrix, or release the same file \
+                     with --columns",
+                    version.label
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Removes the fields that the model knows and this version does not. A name that the model
     /// does not know stays, so that the version refuses it.
     pub(crate) fn fit(&self, request: &mut ModelInferRequest, version: &Version) -> Result<(), InferError> {
         if self.is_plain() {
+            self.read_matrix(request, version)?;
             self.convert_numbers(request, version);
             return Ok(());
         }
         let signature = &version.signature;
         self.respell(request, version);
         self.fill(request, version);
+        self.read_matrix(request, version)?;
         named_columns::adapt(request, signature, self.matrices_for(version))?;
         if self.versions_differ {
+            self.require_names(request, version)?;
             let is_known = signature.known_inputs();
             retain_inputs(request, |name| is_known(name) || !self.knows(name));
         } else {
@@ -89,16 +141,15 @@ impl RequestSchema {
         }
     }
 
-    /// Like [`Self::fit`], but returns `None` if the request lacks an input that the version needs, or has a
-    /// matrix whose columns the version would read in a different order than the live one.
+    /// Like [`Self::fit`] for a request that was written for the main version. `None` if it lacks an input that this
+    /// version needs.
     pub fn fitted(&self, request: &ModelInferRequest, version: &Version) -> Option<ModelInferRequest> {
-        if let Some((live, own)) = self.matrices.first().zip(version.signature.matrix.as_ref())
-            && live.columns != own.columns
-            && request.inputs.iter().any(|sent| [live, own].iter().all(|it| it.is(&sent.name, &sent.shape)))
-        {
-            return None;
-        }
         let mut request = request.clone();
+        if self.main.has_column_names
+            && let Some(main) = self.matrices.first()
+        {
+            self.split_matrix(&mut request, &main.columns, version).ok()?;
+        }
         let signature = &version.signature;
         self.fit(&mut request, version).ok()?;
         let sent = NameFinder::new(&request.inputs, |input| input.name.as_str());

@@ -33,7 +33,7 @@ impl MainInputs {
     ) -> Self {
         let main = &version.signature;
         let has_named_columns =
-            |input: &&TensorSpec| schema.matrices.iter().any(|it| it.is(&input.name, &input.shape));
+            |input: &&TensorSpec| schema.matrices_for(version).any(|it| it.is(&input.name, &input.shape));
         let own_matrix = main.matrix.as_ref().map(|matrix| &matrix.input);
         let named_matrix = own_matrix.or_else(|| main.inputs.iter().find(has_named_columns));
         let mut matrix = named_matrix.cloned();

@@ -95,7 +95,7 @@ pub struct RequestSchema {
     /// The inputs of the main version in its order, those of the other versions, and the fields that are not
     /// inputs. A matrix with named columns is listed as its columns.
     pub fields: Vec<RequestField>,
-    /// Matrices that may be sent in place of their columns. The matrices of versions with traffic come first.
+    /// Matrices that may be sent in place of their columns, in the callers' order. The matrices of versions with traffic come first.
     pub matrices: Vec<NamedMatrix>,
     /// The main version: the one with the most traffic, or the one that a request names.
     pub ordinal: Ordinal,
@@ -191,11 +191,17 @@ impl RequestSchema {
         let mut versions: Vec<(Role, &Version)> =
             model.versions.values().rev().map(|version| (role(version.ordinal), &**version)).collect();
         versions.sort_by_key(|(role, _)| std::cmp::Reverse(*role));
-        Self::new(&versions, declared.clone())
+        let route = state.routes.get(model.name.as_str());
+        let weighted = route.iter().flat_map(|route| &route.weights).filter(|(_, weight)| weight.get() > 0);
+        let by_rule = route.iter().flat_map(|route| &route.rules).map(|rule| rule.version);
+        // A rollout may have moved all traffic away from it, but it has no standing until the rollout ends.
+        let stable = state.rollouts.owner_of(&model.name).map(|rollout| rollout.stable());
+        let with_traffic = Vec::from_iter(weighted.map(|(ordinal, _)| *ordinal).chain(by_rule).chain(stable));
+        Self::new(&versions, &with_traffic, declared.clone())
     }
 
-    /// `versions` are sorted by role, the main one first.
-    fn new(versions: &[(Role, &Version)], declared: DeclaredFields) -> Self {
+    /// `versions` are sorted by role, the main one first. `with_traffic` does not depend on a pinned version.
+    fn new(versions: &[(Role, &Version)], with_traffic: &[Ordinal], declared: DeclaredFields) -> Self {
         let Some((_, main)) = versions.first() else { return Self::default() };
 
         let contracts = contracts::parse(versions);
@@ -225,13 +231,13 @@ impl RequestSchema {
             ..Self::default()
         };
 
-        for matrix in versions.iter().filter_map(|(_, version)| version.signature.matrix.as_ref()) {
-            if !schema.matrices.contains(matrix) {
-                schema.matrices.push(matrix.clone());
+        for matrix in versions.iter().filter_map(|(_, version)| version.sent_matrix()) {
+            if !schema.matrices.contains(&matrix) {
+                schema.matrices.push(matrix);
             }
         }
 
-        schema.rejected_names = rejected_names(versions, &schema.matrices);
+        schema.rejected_names = rejected_names(versions, with_traffic, &schema.matrices);
         if schema.versions_differ {
             schema.number_types = fitting::number_types(versions.iter().map(|(_, version)| *version));
         }
@@ -313,16 +319,15 @@ impl RequestSchema {
                 None => vec![input.clone()],
             }
         };
-        version.signature.by_column().inputs.iter().flat_map(expanded).collect()
+        let mut inputs = Vec::from_iter(version.signature.by_column().inputs.iter().flat_map(expanded));
+        version.sort_as_sent(&mut inputs);
+        inputs
     }
 
     fn declare(&mut self, declared: DeclaredFields) {
         declared.lookups.iter().for_each(|lookup| self.declare_lookup(lookup));
         for name in declared.kept {
-            // A matrix is listed as its columns, so they are kept instead.
-            let matrices = self.matrices.iter().filter(|matrix| matrix.input.name == name);
-            let columns: Vec<String> = matrices.flat_map(|matrix| matrix.columns.clone()).collect();
-            for name in if columns.is_empty() { vec![name] } else { columns } {
+            for name in self.fields_for(&name) {
                 self.field_or_new(&name).is_kept = true;
             }
         }
@@ -335,12 +340,20 @@ impl RequestSchema {
         self.remote_labels = declared.remote_labels;
     }
 
+    /// The fields that a declared name stands for. A matrix is listed as its columns, unless the main version takes
+    /// it without names.
+    fn fields_for(&self, name: &str) -> Vec<String> {
+        let is_main_input = self.position(name).is_some_and(|index| index < self.main.field_count);
+        let matrices = self.matrices.iter().filter(|matrix| !is_main_input && matrix.input.name == name);
+        let columns: Vec<String> = matrices.flat_map(|matrix| matrix.columns.clone()).collect();
+        if columns.is_empty() { vec![name.to_owned()] } else { columns }
+    }
+
     /// Makes the inputs that a lookup provides optional. Its key fields take over their strictest presence.
     fn declare_lookup(&mut self, lookup: &BoundLookup) {
         let mut presence = Presence::Optional;
         for input in &lookup.inputs {
-            let matrix = self.matrices.iter().find(|matrix| matrix.input.name == input.name);
-            let names = matrix.map_or_else(|| std::slice::from_ref(&input.name), |matrix| &matrix.columns);
+            let names = self.fields_for(&input.name);
             // A lookup may name an input that no version takes yet.
             for index in names.iter().filter_map(|name| self.by_name.get(name)) {
                 let field = &mut self.fields[*index];
@@ -451,26 +464,29 @@ impl RequestSchema {
     }
 }
 
-/// Computes `RequestSchema::rejected_names`. If versions give different names to the columns of the same matrix, a
-/// version without column names uses those of the nearest earlier version, or else of the nearest later one. All others
-/// are rejected, so neither a push nor a change of the route reorders its columns.
-fn rejected_names(versions: &[(Role, &Version)], matrices: &[NamedMatrix]) -> HashSet<(Ordinal, usize)> {
+/// Computes `RequestSchema::rejected_names`. A version without column names borrows them only from a version that has
+/// served, because callers have then sent both the same matrix. Of several, it takes the nearest earlier one, or else
+/// the nearest later one.
+fn rejected_names(
+    versions: &[(Role, &Version)],
+    with_traffic: &[Ordinal],
+    matrices: &[NamedMatrix],
+) -> HashSet<(Ordinal, usize)> {
     let mut rejected = HashSet::new();
-    if matrices.len() < 2 {
-        return rejected;
-    }
-    let named = versions.iter().filter_map(|(_, it)| Some((it.ordinal, it.signature.matrix.as_ref()?)));
-    let named: Vec<(Ordinal, &NamedMatrix)> = named.collect();
-    for (_, version) in versions.iter().filter(|(_, version)| version.signature.matrix.is_none()) {
+    let all = versions.iter().map(|(_, version)| *version);
+    let has_served =
+        |version: &&Version| version.standing.is_some() || with_traffic.contains(&version.ordinal);
+    let lenders = Vec::from_iter(all.clone().filter(has_served).filter(|it| it.signature.matrix.is_some()));
+    for version in all.filter(|version| version.signature.matrix.is_none()) {
         let own = version.ordinal;
         for (index, matrix) in matrices.iter().enumerate() {
             let TensorSpec { name, shape, .. } = &matrix.input;
             if !version.signature.knows_input(name) {
                 continue;
             }
-            let rivals = named.iter().filter(|(_, other)| other.is(name, shape));
-            let nearest = rivals.min_by_key(|(other, _)| (*other > own, other.get().abs_diff(own.get())));
-            if nearest.is_some_and(|(_, nearest)| nearest.columns != matrix.columns) {
+            let rivals = lenders.iter().filter(|it| it.signature.matrix.iter().any(|it| it.is(name, shape)));
+            let nearest = rivals.min_by_key(|it| (it.ordinal > own, it.ordinal.get().abs_diff(own.get())));
+            if nearest.is_none_or(|nearest| nearest.sent_columns() != matrix.columns) {
                 rejected.insert((own, index));
             }
         }
@@ -479,7 +495,9 @@ fn rejected_names(versions: &[(Role, &Version)], matrices: &[NamedMatrix]) -> Ha
 }
 
 fn takes_the_same(one: &Version, other: &Version) -> bool {
-    one.signature.inputs == other.signature.inputs && one.signature.matrix == other.signature.matrix
+    one.signature.inputs == other.signature.inputs
+        && one.signature.matrix == other.signature.matrix
+        && one.column_order == other.column_order
 }
 
 /// Returns a function that gives each version's role. Later assignments below override earlier ones.

@@ -34,6 +34,7 @@ fn version(inputs: &[&str]) -> Version {
         packages: None,
         contract: None,
         json_outputs: Vec::new(),
+        column_order: Vec::new(),
     }
 }
 
@@ -61,7 +62,7 @@ fn the_presence_of_an_input_follows_from_the_versions_that_may_answer() {
         (Role::ByRule, Expected, Optional, true),
         (Role::Routed, Expected, Expected, true),
     ] {
-        let schema = RequestSchema::new(&[(Role::Main, &old), (role, &new)], keeping_id());
+        let schema = RequestSchema::new(&[(Role::Main, &old), (role, &new)], &[], keeping_id());
         let found: Vec<_> = schema.fields.iter().map(|field| (field.name.as_str(), field.presence)).collect();
         assert_eq!(
             found,
@@ -72,7 +73,8 @@ fn the_presence_of_an_input_follows_from_the_versions_that_may_answer() {
         assert_eq!(RequestSchema::from_wire(schema.to_wire()).fields, schema.fields);
     }
     assert!(
-        RequestSchema::new(&[(Role::Main, &old), (Role::Routed, &old)], DeclaredFields::default()).is_plain()
+        RequestSchema::new(&[(Role::Main, &old), (Role::Routed, &old)], &[], DeclaredFields::default())
+            .is_plain()
     );
 }
 
@@ -83,8 +85,8 @@ fn an_idle_version_changes_nothing_about_the_main_inputs_and_the_kept_fields() {
     let input = TensorSpec { shape: vec![-1, 2], ..live.signature.inputs[0].clone() };
     idle.signature.matrix =
         Some(NamedMatrix { input, columns: vec!["id".into(), "inputs".into()], is_renamed: true });
-    let alone = RequestSchema::new(&[(Role::Main, &live)], keeping_id());
-    let extra = RequestSchema::new(&[(Role::Main, &live), (Role::Idle, &idle)], keeping_id());
+    let alone = RequestSchema::new(&[(Role::Main, &live)], &[], keeping_id());
+    let extra = RequestSchema::new(&[(Role::Main, &live), (Role::Idle, &idle)], &[], keeping_id());
     assert_eq!((&extra.main, extra.field("id")), (&alone.main, alone.field("id")));
     assert_eq!(extra.main.unnamed.as_deref(), Some("x"));
     assert!(extra.knows("inputs") && !extra.main_knows("inputs"));
@@ -95,7 +97,7 @@ fn an_idle_version_changes_nothing_about_the_main_inputs_and_the_kept_fields() {
 fn a_version_gets_its_own_inputs_and_the_names_that_nobody_knows() {
     let old = version(&["age"]);
     let new = version(&["age", "tenure"]);
-    let schema = RequestSchema::new(&[(Role::Main, &old), (Role::Idle, &new)], keeping_id());
+    let schema = RequestSchema::new(&[(Role::Main, &old), (Role::Idle, &new)], &[], keeping_id());
     let sent = request(&["id", "tenure", "typo", "age"]);
     assert_eq!(schema.fitted(&sent, &old), Some(request(&["typo", "age"])));
     assert_eq!(schema.fitted(&sent, &new), Some(request(&["tenure", "typo", "age"])));
@@ -103,32 +105,15 @@ fn a_version_gets_its_own_inputs_and_the_names_that_nobody_knows() {
 }
 
 #[test]
-fn a_shadow_with_reordered_columns_gets_no_matrix() {
-    let named = |columns: [&str; 2]| {
-        let mut version = version(&columns);
-        let input =
-            TensorSpec { name: "x".into(), shape: vec![-1, 2], ..version.signature.inputs[0].clone() };
-        let columns = columns.map(str::to_owned).into();
-        version.signature.matrix = Some(NamedMatrix { input, columns, is_renamed: true });
-        version
-    };
-    let live = named(["age", "zip"]);
-    let shadow = named(["zip", "age"]);
-    let schema = RequestSchema::new(&[(Role::Main, &live), (Role::Shadow, &shadow)], keeping_id());
-    let mut matrix = ModelInferRequest::default();
-    push_input(&mut matrix, "x", DataType::Fp32, vec![1, 2], Bytes::from_static(&[0; 8]));
-    assert!(schema.fitted(&matrix, &live).is_some());
-    assert!(schema.fitted(&matrix, &shadow).is_none());
-    assert!(schema.fitted(&request(&["age", "zip"]), &shadow).is_some());
-}
-
-#[test]
 fn counts_outlast_a_change_of_the_schema_and_end_with_their_window() {
     let old = version(&["age"]);
     let new = version(&["age", "tenure"]);
-    let plain = Arc::new(RequestSchema::new(&[(Role::Main, &old)], DeclaredFields::default()));
-    let both =
-        Arc::new(RequestSchema::new(&[(Role::Main, &old), (Role::Idle, &new)], DeclaredFields::default()));
+    let plain = Arc::new(RequestSchema::new(&[(Role::Main, &old)], &[], DeclaredFields::default()));
+    let both = Arc::new(RequestSchema::new(
+        &[(Role::Main, &old), (Role::Idle, &new)],
+        &[],
+        DeclaredFields::default(),
+    ));
     let recent = RecentFields::default();
     let started = Instant::now();
     let at = |seconds| started + Duration::from_secs(seconds);
@@ -155,7 +140,8 @@ fn each_version_gets_a_respelled_input_under_its_own_name() {
     let new = version(&["monthly_fee", "age"]);
     for role in [Role::Idle, Role::Shadow, Role::Routed] {
         for (main, other) in [(&old, &new), (&new, &old)] {
-            let schema = RequestSchema::new(&[(Role::Main, main), (role, other)], DeclaredFields::default());
+            let schema =
+                RequestSchema::new(&[(Role::Main, main), (role, other)], &[], DeclaredFields::default());
             // The name of each input, and the one under which it was sent.
             let fed = |sent: &[&str], version: &Version| {
                 let mut sent = request(sent);
@@ -191,7 +177,7 @@ fn successor(service: Version, inputs: &[&str]) -> Version {
 #[test]
 fn a_successor_takes_the_requests_of_a_deleted_service() {
     let received = |version: &Version, sent: &[&str]| {
-        let schema = RequestSchema::new(&[(Role::Main, version)], DeclaredFields::default());
+        let schema = RequestSchema::new(&[(Role::Main, version)], &[], DeclaredFields::default());
         let inputs = schema.fitted(&request(sent), version)?.inputs;
         Some(Vec::from_iter(inputs.into_iter().map(|input| input.name)).join(" "))
     };

@@ -88,6 +88,7 @@ impl TestState {
             packages: None,
             contract: None,
             json_outputs: Box::default(),
+            column_order: Box::default(),
             model: model.parse().unwrap(),
             label: None,
             digest: ArtifactDigest::new([digest; 32]),

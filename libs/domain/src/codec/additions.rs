@@ -28,12 +28,12 @@ use crate::{
 /// Highest feature level that this binary can read and apply. Level 15 adds no command: it keeps out nodes
 /// that ignore a cluster's [predecessors](crate::predecessors), and would hash with another key. Level 18
 /// also keeps out nodes that fetch history by the list in a snapshot, or forget finished rollouts too early.
-pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(20);
+pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(21);
 /// Feature level of the last release, and the lowest at which this binary changes a cluster. Below it, only commands
 /// about the cluster and its members are proposed. `decide` ignores it, because it also replays older logs.
 pub const FEATURE_LEVEL_MIN: FeatureLevel = FeatureLevel::new(20);
 /// The newest schema version of the state.
-pub(super) const STATE_NEWEST: u16 = 25;
+pub(super) const STATE_NEWEST: u16 = 26;
 
 /// For each measurement that caused a step: the limit with which it was compared, and the probability that
 /// such a verdict is wrong.
@@ -272,7 +272,8 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         .filter_map(|rollout| Some((&rollout.name, missing_of_guardrails(&rollout.spec)?)))
         .collect();
     let contracts: Vec<_> = state.models.iter().flat_map(|model| contracts(model)).collect();
-    let json_outputs: Vec<_> = state.models.iter().flat_map(|model| json_outputs(model)).collect();
+    let json_outputs = names_of_versions(state, |version| &version.json_outputs);
+    let column_orders = names_of_versions(state, |version| &version.column_order);
     let handovers = &state.members.handovers;
     let stamps = Vec::from_iter(handovers.stamps());
     let losses = Vec::from_iter(handovers.losses());
@@ -310,6 +311,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (23, !classes.is_empty(), freeze(&classes)),
         (24, !guardrails.is_empty() || !contracts.is_empty(), freeze(&(&guardrails, &contracts))),
         (25, !json_outputs.is_empty(), freeze(&json_outputs)),
+        (26, !column_orders.is_empty(), freeze(&column_orders)),
     ]
 }
 
@@ -495,6 +497,11 @@ fn add_parts_since_15(state: &mut State, reader: &mut PartReader<'_>) -> Result<
             state.models.set_json_outputs(&model, ordinal, &outputs);
         }
     }
+    if reader.version >= 26 {
+        for (model, ordinal, columns) in reader.next_of_state::<Vec<(ModelName, Ordinal, Vec<String>)>>()? {
+            state.models.set_column_order(&model, ordinal, &columns);
+        }
+    }
     Ok(())
 }
 
@@ -512,9 +519,15 @@ fn packages(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)> 
         .filter_map(|version| Some((&model.name, version.ordinal, version.packages.as_deref()?)))
 }
 
-fn json_outputs(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &[String])> {
-    let versions = model.versions.values().filter(|version| !version.json_outputs.is_empty());
-    versions.map(|version| (&model.name, version.ordinal, &version.json_outputs[..]))
+/// A list of names for each version in which it is not empty.
+fn names_of_versions(
+    state: &State,
+    names: fn(&Version) -> &[String],
+) -> Vec<(&ModelName, Ordinal, &[String])> {
+    let all = state.models.iter().flat_map(|model| {
+        model.versions.values().map(move |version| (&model.name, version.ordinal, names(version)))
+    });
+    all.filter(|(_, _, names)| !names.is_empty()).collect()
 }
 
 fn contracts(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)> {

@@ -67,6 +67,7 @@ numbered! {
         0x830e ClassesSet { model, ordinal, classes },
         0x830f ContractSet { model, ordinal, contract },
         0x8310 JsonOutputsSet { model, ordinal, outputs },
+        0x8311 ColumnOrderSet { model, ordinal, columns },
     }
     others [(0x8301, 1), (0x8301, 2), (0x8301, 3), (0x8301, 4)]
     store {

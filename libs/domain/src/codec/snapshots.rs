@@ -127,5 +127,6 @@ fn from_version_v1(frozen: VersionV1) -> Version {
         packages: None,
         contract: None,
         json_outputs: Vec::new(),
+        column_order: Vec::new(),
     }
 }

@@ -29,6 +29,8 @@ pub enum ModelCommand {
         contract: Option<String>,
         /// See [`super::Version::json_outputs`].
         json_outputs: Box<[String]>,
+        /// See [`super::Version::column_order`].
+        column_order: Box<[String]>,
     },
     /// Proposed by the leader once the live nodes that should hold the version have loaded it.
     MarkReady {
@@ -170,6 +172,11 @@ pub enum ModelEvent {
         ordinal: Ordinal,
         outputs: Vec<String>,
     },
+    ColumnOrderSet {
+        model: ModelName,
+        ordinal: Ordinal,
+        columns: Vec<String>,
+    },
     MemorySet {
         model: ModelName,
         ordinal: Ordinal,
@@ -200,6 +207,7 @@ impl ModelEvent {
             Self::PackagesSet { .. } => "PackagesSet",
             Self::ContractSet { .. } => "ContractSet",
             Self::JsonOutputsSet { .. } => "JsonOutputsSet",
+            Self::ColumnOrderSet { .. } => "ColumnOrderSet",
             Self::MemorySet { .. } => "MemorySet",
             Self::ClassesSet { .. } => "ClassesSet",
         }

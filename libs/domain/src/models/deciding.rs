@@ -25,11 +25,12 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
             packages,
             contract,
             json_outputs,
+            column_order,
         } => {
             let events =
                 decide_register(state, model, label.as_ref(), *digest, *size_bytes, signature, settings)?;
             let events = with_contract(with_packages(events, packages.as_deref())?, contract.as_deref())?;
-            Ok(with_json_outputs(events, json_outputs))
+            Ok(with_names(events, json_outputs, column_order))
         }
         ModelCommand::MarkReady { model, ordinal } => decide_ready(state, model, *ordinal),
         ModelCommand::MarkFailed { model, ordinal, reason } => {
@@ -247,14 +248,19 @@ fn with_contract(mut events: Vec<Event>, contract: Option<&str>) -> Result<Vec<E
     Ok(events)
 }
 
-/// Appends `JsonOutputsSet` if the events register a new version that has such outputs.
-fn with_json_outputs(mut events: Vec<Event>, outputs: &[String]) -> Vec<Event> {
-    if !outputs.is_empty()
-        && let Some(Event::Model(ModelEvent::VersionRegistered { model, ordinal, .. })) = events.first()
-    {
-        let event =
-            ModelEvent::JsonOutputsSet { model: model.clone(), ordinal: *ordinal, outputs: outputs.to_vec() };
+/// Appends `JsonOutputsSet` and `ColumnOrderSet` if the events register a new version that has such names.
+fn with_names(mut events: Vec<Event>, outputs: &[String], columns: &[String]) -> Vec<Event> {
+    let Some(Event::Model(ModelEvent::VersionRegistered { model, ordinal, .. })) = events.first() else {
+        return events;
+    };
+    let model = model.clone();
+    let ordinal = *ordinal;
+    if !outputs.is_empty() {
+        let event = ModelEvent::JsonOutputsSet { model: model.clone(), ordinal, outputs: outputs.to_vec() };
         events.push(Event::Model(event));
+    }
+    if !columns.is_empty() {
+        events.push(Event::Model(ModelEvent::ColumnOrderSet { model, ordinal, columns: columns.to_vec() }));
     }
     events
 }

@@ -38,6 +38,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 packages: None,
                 contract: None,
                 json_outputs: Vec::new(),
+                column_order: Vec::new(),
             };
 
             state.models.deleted_names.remove(model);
@@ -85,6 +86,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         }
         ModelEvent::JsonOutputsSet { model, ordinal, outputs } => {
             state.models.set_json_outputs(model, *ordinal, outputs)
+        }
+        ModelEvent::ColumnOrderSet { model, ordinal, columns } => {
+            state.models.set_column_order(model, *ordinal, columns)
         }
         ModelEvent::ContractSet { model, ordinal, contract } => {
             state.models.set_contract(model, *ordinal, contract)

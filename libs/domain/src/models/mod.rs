@@ -85,6 +85,9 @@ pub struct Version {
     pub contract: Option<Arc<str>>,
     /// The outputs of the signature that have one JSON value for each row, which callers get without quotes.
     pub json_outputs: Vec<String>,
+    /// The columns of the matrix as callers send it, inherited from the version that was live at the push. Empty if
+    /// they are those of the signature.
+    pub column_order: Vec<String>,
     /// The class labels of a classifier's outputs. `None` if there are none, or no node has reported them since
     /// [`CLASSES_SINCE`].
     pub classes: Option<Arc<[OutputClasses]>>,
@@ -98,6 +101,8 @@ pub const CONTRACTS_SINCE: super::FeatureLevel = super::FeatureLevel::new(19);
 pub const CONTRACT_BYTES_MAX: usize = 64 << 10;
 /// Feature level from which a version can have [`Version::json_outputs`].
 pub const JSON_OUTPUTS_SINCE: super::FeatureLevel = super::FeatureLevel::new(20);
+/// Feature level from which a version inherits [`Version::column_order`], and has JSON outputs without an option.
+pub const INHERITANCE_SINCE: super::FeatureLevel = super::FeatureLevel::new(21);
 
 impl Version {
     /// The memory of all the version's instances, as measured at its push; `None` if only the size of its
@@ -230,6 +235,10 @@ impl Models {
 
     pub(crate) fn set_json_outputs(&mut self, name: &ModelName, ordinal: Ordinal, outputs: &[String]) {
         self.update_version(name, ordinal, |version| version.json_outputs = outputs.to_vec());
+    }
+
+    pub(crate) fn set_column_order(&mut self, name: &ModelName, ordinal: Ordinal, columns: &[String]) {
+        self.update_version(name, ordinal, |version| version.column_order = columns.to_vec());
     }
 
     pub(crate) fn set_classes(&mut self, name: &ModelName, ordinal: Ordinal, classes: &[OutputClasses]) {

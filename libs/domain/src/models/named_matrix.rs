@@ -2,10 +2,11 @@
 //! one input for each column.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{NameFinder, Signature, TensorSpec};
+use super::{NameFinder, Signature, TensorSpec, Version};
 use crate::FeatureLevel;
 use crate::codec::{Decode, Encode};
 
@@ -47,6 +48,49 @@ impl NamedMatrix {
     /// Whether a tensor with this name and shape is the matrix.
     pub fn is(&self, name: &str, shape: &[i64]) -> bool {
         name == self.input.name && matches!(shape, [_, width] if *width == self.columns.len() as i64)
+    }
+}
+
+impl Version {
+    /// The columns of the version's matrix in the order in which callers send them. Empty if they have no names.
+    pub fn sent_columns(&self) -> &[String] {
+        match &self.signature.matrix {
+            Some(matrix) if self.column_order.is_empty() => &matrix.columns,
+            _ => &self.column_order,
+        }
+    }
+
+    /// The version's matrix as callers send it.
+    pub fn sent_matrix(&self) -> Option<NamedMatrix> {
+        let NamedMatrix { input, is_renamed, .. } = self.signature.matrix.as_ref()?;
+        Some(NamedMatrix {
+            input: input.clone(),
+            columns: self.sent_columns().to_vec(),
+            is_renamed: *is_renamed,
+        })
+    }
+
+    /// The [`Self::column_order`] of a new version that is to serve the callers of this one.
+    pub fn column_order_for(&self, successor: &Signature) -> Vec<String> {
+        let sent = self.sent_columns();
+        let differs = |own: &NamedMatrix| own.columns.len() == sent.len() && own.columns != sent;
+        if successor.matrix.as_ref().is_some_and(differs) { sent.to_vec() } else { Vec::new() }
+    }
+
+    /// Whether the same row of values without names means different things to the two versions.
+    pub fn reads_matrix_unlike(&self, other: &Self) -> bool {
+        let ours = self.sent_columns();
+        let theirs = other.sent_columns();
+        ours.len() == theirs.len() && ours != theirs
+    }
+
+    /// Moves the columns among these inputs to the front, in the order in which callers send them.
+    pub fn sort_as_sent(&self, inputs: &mut [TensorSpec]) {
+        if self.column_order.is_empty() {
+            return;
+        }
+        let positions: BTreeMap<&String, usize> = self.column_order.iter().zip(0..).collect();
+        inputs.sort_by_key(|input| positions.get(&input.name).copied().unwrap_or(usize::MAX));
     }
 }
 

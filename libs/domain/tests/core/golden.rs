@@ -161,6 +161,7 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 packages: None,
                 contract: None,
                 json_outputs: Box::default(),
+                column_order: Box::default(),
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -175,6 +176,7 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 packages: None,
                 contract: None,
                 json_outputs: Box::default(),
+                column_order: Box::default(),
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -189,6 +191,7 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 packages: None,
                 contract: None,
                 json_outputs: Box::default(),
+                column_order: Box::default(),
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -203,6 +206,7 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 packages: None,
                 contract: None,
                 json_outputs: Box::default(),
+                column_order: Box::default(),
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -555,6 +559,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(packages::commands())
         .chain(crate::contracts::commands())
         .chain(crate::json_outputs::commands())
+        .chain(crate::column_orders::commands())
         .chain(crate::classes::commands())
         .chain(handovers::commands())
         .chain(standings::commands())
@@ -577,6 +582,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(packages::events())
         .chain(crate::contracts::events())
         .chain(crate::json_outputs::events())
+        .chain(crate::column_orders::events())
         .chain(crate::classes::events())
         .chain(handovers::events())
         .chain(standings::events())
@@ -617,6 +623,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v24", crate::rollouts::rare_events::full_state()),
         ("state-0601-v24-contract", crate::contracts::full_state()),
         ("state-0601-v25", crate::json_outputs::full_state()),
+        ("state-0601-v26", crate::column_orders::full_state()),
     ]
 }
 

@@ -210,6 +210,7 @@ pub fn register_with(
         packages: None,
         contract: None,
         json_outputs: Box::default(),
+        column_order: Box::default(),
         model: model(name),
         label: version.map(label),
         digest: ArtifactDigest::new([digest; 32]),

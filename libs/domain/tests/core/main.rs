@@ -4,6 +4,7 @@
 mod buckets;
 mod classes;
 mod cluster;
+mod column_orders;
 mod contracts;
 mod decisions;
 mod envelopes;

@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 pub use snippets::{SnippetTarget, Snippets};
-use starling_domain::models::DataType;
+use starling_domain::models::{DataType, NamedMatrix};
 use starling_engine::named_columns;
 use starling_engine::text::PROMPT_NAME;
 use starling_proto::admin::model_sample_response::Input;
@@ -46,8 +46,9 @@ type Writer = fn(&[u8], &str, &[i64]) -> Result<Value, WriteError>;
 impl<'a> Example<'a> {
     /// `sample` is empty if the version has none, or if the caller may not read it.
     pub fn new(schema: &'a RequestSchema, sample: Vec<Input>) -> Self {
-        let by_field =
-            sample.into_iter().flat_map(|input| columns_of(schema, &input).unwrap_or_else(|| vec![input]));
+        let by_field = sample
+            .into_iter()
+            .flat_map(|input| columns_of(&schema.matrices, &input).unwrap_or_else(|| vec![input]));
         let is_in_examples =
             |input: &Input| schema.field(&input.name).is_some_and(RequestField::is_in_examples);
         let sample: Vec<Input> = by_field.filter(is_in_examples).collect();
@@ -201,8 +202,8 @@ fn element_count(shape: &[i64]) -> i64 {
 }
 
 /// Splits a sampled matrix. `None` if the input is not a matrix with named columns.
-fn columns_of(schema: &RequestSchema, input: &Input) -> Option<Vec<Input>> {
-    let matrix = schema.matrices.iter().find(|matrix| matrix.is(&input.name, &input.shape))?;
+pub fn columns_of(matrices: &[NamedMatrix], input: &Input) -> Option<Vec<Input>> {
+    let matrix = matrices.iter().find(|matrix| matrix.is(&input.name, &input.shape))?;
     let mut request = ModelInferRequest::default();
     request.push_raw(&input.name, &input.datatype, input.shape.clone(), input.contents.clone());
     named_columns::split(&mut request, matrix).ok()?;

@@ -463,8 +463,14 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             self.schema.matrices.iter().filter(|matrix| self.sent().any(|it| it.name == matrix.input.name));
         let sent_matrices: Vec<_> = sent.map(|matrix| matrix.column_finder()).collect();
         let is_in_matrix = |name: &str| sent_matrices.iter().any(|columns| columns.contains(name));
+        // A version without column names explains itself why it does not take them.
+        let is_sent_as_columns = |name: &str| {
+            let mut matrices = self.schema.matrices.iter().filter(|matrix| matrix.input.name == name);
+            matrices.any(|matrix| self.sent().any(|it| matrix.has_column(it.name)))
+        };
         let missing = self.schema.fields.iter().zip(&self.fields).find(|(field, sent)| {
-            sent.is_none() && field.presence == Presence::Required && !is_in_matrix(&field.name)
+            let is_required = field.presence == Presence::Required;
+            sent.is_none() && is_required && !is_in_matrix(&field.name) && !is_sent_as_columns(&field.name)
         });
         missing.map_or(Ok(()), |(field, _)| Err(located(row, &field.name, "is missing")))
     }

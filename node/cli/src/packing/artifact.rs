@@ -37,6 +37,8 @@ pub struct LocalArtifact {
     pub choice: Option<String>,
     /// The source of the model, if it should be stored with the version.
     pub origin: Option<Origin>,
+    /// Whether the version is to inherit nothing from the live one.
+    pub default_settings: bool,
     // These two are held only so that the temporary files that `source` reads are not deleted.
     _options_file: Option<Arc<NamedTempFile>>,
     _folder: Option<Arc<TempDir>>,
@@ -251,6 +253,7 @@ impl LocalArtifact {
             unused: None,
             choice: None,
             origin: None,
+            default_settings: false,
             _options_file: None,
             _folder: None,
         }

@@ -407,6 +407,7 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
         size_bytes: artifact.size_bytes,
         request_id: new_request_id(),
         origin: artifact.origin.clone(),
+        default_settings: artifact.default_settings,
     };
 
     let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);

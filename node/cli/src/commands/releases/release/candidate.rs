@@ -145,6 +145,7 @@ impl Candidate {
         }
         let options = inherited_files.options.map(|options| options.values()).unwrap_or_default();
         let mut inherited: Vec<String> = options.keys().map(|key| format!("the option {key}")).collect();
+        inherited.extend(inspected.column_order.first().map(|_| "the order of the matrix".to_owned()));
         inherited.extend(inherited_files.sample.map(|_| "the example rows".to_owned()));
         inherited.extend(Some(version_settings::describe(&base)).filter(|words| !words.is_empty()));
         Ok(Self { artifact, settings, inspected, inherited, is_sample_dropped, copy, _folder: folder })
@@ -154,6 +155,8 @@ impl Candidate {
     pub(super) fn is_same_as(&self, version: &Version) -> bool {
         (version.sha256 == self.artifact.sha256 || self.inspected.same_versions.contains(&version.label))
             && version_settings::are_same(&version.settings.unwrap_or_default(), &self.settings)
+            && version.column_order == self.inspected.column_order
+            && version.json_outputs == self.inspected.json_outputs
     }
 }
 
@@ -367,6 +370,7 @@ impl CandidateBuilder<'_> {
             .map_err(|error| copy.name_source(error))?;
         let has_additions = version.adds_files() || sample.is_some() || inherited_files.options.is_some();
         artifact.origin = copy.origin(has_additions);
+        artifact.default_settings = self.args.default_settings;
         Ok(artifact)
     }
 

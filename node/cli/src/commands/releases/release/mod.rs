@@ -425,6 +425,7 @@ async fn check(
         signature,
         classes: candidate.inspected.classes.clone(),
         json_outputs: candidate.inspected.json_outputs.clone(),
+        column_order: candidate.inspected.column_order.clone(),
     };
     let checked = rollouts(server).await?.dry_run_rollout(request).await.map_err(|status| {
         if !candidate.is_sample_dropped || status.code() != Code::InvalidArgument {

@@ -54,9 +54,9 @@ pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
 /// The model whose versions the event names.
 pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str> {
     use ModelEvent::{
-        ClassesSet, ContractSet, IdleTimeSet, JsonOutputsSet, MemorySet, ModelDeleted, OriginSet,
-        PackagesSet, PlacementSet, SizeSet, VersionDeleted, VersionFailed, VersionReady, VersionRegistered,
-        VersionRetired, VersionRetried,
+        ClassesSet, ColumnOrderSet, ContractSet, IdleTimeSet, JsonOutputsSet, MemorySet, ModelDeleted,
+        OriginSet, PackagesSet, PlacementSet, SizeSet, VersionDeleted, VersionFailed, VersionReady,
+        VersionRegistered, VersionRetired, VersionRetried,
     };
 
     let model = match event {
@@ -76,6 +76,7 @@ pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str
             | PackagesSet { model, .. }
             | ContractSet { model, .. }
             | JsonOutputsSet { model, .. }
+            | ColumnOrderSet { model, .. }
             | SizeSet { model, .. },
         )
         | Event::Route(
@@ -196,6 +197,9 @@ fn describe_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> Stri
         }
         ModelEvent::JsonOutputsSet { model, ordinal, outputs } => {
             format!("{model}: {} returns JSON values in {}", label(*ordinal), outputs.join(", "))
+        }
+        ModelEvent::ColumnOrderSet { model, ordinal, .. } => {
+            format!("{model}: {} reads a matrix in the order of the live version", label(*ordinal))
         }
         ModelEvent::PackagesSet { model, ordinal, packages } => {
             format!("{model}: {} has a list of its packages ({})", label(*ordinal), packages.lines().count())

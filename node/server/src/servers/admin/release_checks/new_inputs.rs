@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use starling_api::signature_diff::earlier_spelling;
 use starling_control::retention::lost_and_required_fields;
+use starling_domain::rollouts::spec::Strategy;
 use starling_domain::rollouts::{RolloutSpec, newly_required};
 use starling_domain::{
     Command, Model, ModelCommand, RolloutCommand, RolloutName, State, Version, VersionRef,
@@ -14,6 +15,7 @@ use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
 use super::recent_fields::{self, ClusterFieldCounts, WINDOW_TEXT};
+use super::signature_compatibility::require_one_column_order;
 use crate::servers::admin::Caller;
 use crate::servers::node::RunningNode;
 
@@ -33,8 +35,6 @@ pub(crate) struct CallerChanges<'a> {
     looked_up: Vec<String>,
     /// Names of the request fields that lookups use as keys, such as `user_id`. Callers must send these too.
     keys: Vec<String>,
-    /// Name of a matrix input that both versions take, but whose columns mean different things in each.
-    reordered: Option<&'a str>,
     /// The stable version, if it is remote.
     service: Option<&'a Version>,
 }
@@ -76,7 +76,6 @@ impl<'a> CallerChanges<'a> {
             respelled,
             looked_up,
             keys,
-            reordered: stable.signature.reordered_matrix(&version.signature),
             service: schema.is_remote(stable).then_some(stable),
         }
     }
@@ -97,7 +96,7 @@ impl<'a> CallerChanges<'a> {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.sent.is_empty() && self.keys.is_empty() && self.reordered.is_none()
+        self.sent.is_empty() && self.keys.is_empty()
     }
 
     /// Whether callers must send inputs that the stable version does not need.
@@ -120,17 +119,10 @@ impl<'a> CallerChanges<'a> {
             .filter(|(_, count)| *count > tolerated)
             .map(|(name, count)| format!("{count} of {all} requests lacked '{name}'"))
             .collect();
-        if !lacking.is_empty() {
-            return Some(format!(
+        (!lacking.is_empty()).then(|| {
+            format!(
                 "version '{label}' needs fields that callers do not send: in {WINDOW_TEXT}, {}",
                 listed(&lacking)
-            ));
-        }
-        let matrix = self.reordered?;
-        let count = recent.routed_with(matrix);
-        (count > tolerated).then(|| {
-            format!(
-                "version '{label}' has other columns in the matrix '{matrix}', which {count} of {all} requests in {WINDOW_TEXT} sent in place of the named columns"
             )
         })
     }
@@ -149,6 +141,9 @@ pub(crate) async fn check_rollout(
     };
 
     let name = plan.name;
+    if plan.splits_traffic {
+        require_one_column_order(&[&[plan.stable], &plan.versions[..]].concat())?;
+    }
     let schema = RequestSchema::from_state(state, plan.model, None);
     let changes = plan.versions.iter().map(|version| CallerChanges::between(&schema, plan.stable, version));
     let changes: Vec<CallerChanges<'_>> = changes.collect();
@@ -177,6 +172,7 @@ struct Plan<'a> {
     versions: Vec<&'a Version>,
     new_inputs: &'a [String],
     is_start: bool,
+    splits_traffic: bool,
 }
 
 impl<'a> Plan<'a> {
@@ -201,6 +197,7 @@ impl<'a> Plan<'a> {
                     versions,
                     new_inputs: &known.spec.new_inputs,
                     is_start: false,
+                    splits_traffic: true,
                 })
             }
             _ => None,
@@ -216,7 +213,16 @@ impl<'a> Plan<'a> {
         let named = spec.candidate().into_iter().chain(spec.arms().iter().map(|arm| &arm.version));
         let versions = named.filter_map(|named| model.version(named)).map(|version| &**version).collect();
         let stable = &**model.version(&spec.from)?;
-        Some(Self { name, model, stable, versions, new_inputs: &spec.new_inputs, is_start: true })
+        let splits_traffic = !matches!(spec.strategy, Strategy::BlueGreen { .. } | Strategy::Shadow { .. });
+        Some(Self {
+            name,
+            model,
+            stable,
+            versions,
+            new_inputs: &spec.new_inputs,
+            is_start: true,
+            splits_traffic,
+        })
     }
 
     /// Checks that `newInputs` lists every input that callers must add and, when a rollout starts, only new inputs.

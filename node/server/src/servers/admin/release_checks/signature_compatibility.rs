@@ -18,7 +18,7 @@ use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, Route
 use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
-use super::new_inputs::CallerChanges;
+use super::new_inputs::{CallerChanges, listed};
 use super::recent_fields::{self, WINDOW_TEXT};
 use super::{consumers, cutover};
 use crate::servers::node::RunningNode;
@@ -50,6 +50,7 @@ pub(crate) async fn check(
             let live = route.and_then(|route| live(known, route));
             if !force && weighted_versions.len() > 1 {
                 require_compatible(&weighted_versions, level)?;
+                require_one_column_order(&weighted_versions)?;
                 // The check above compares only the inputs that the versions share. Callers must send the others too.
                 if let Some((route, live)) = route.zip(live) {
                     require_ready_callers(running, &state, known, route, live, &weighted_versions, timeout)
@@ -118,10 +119,9 @@ async fn require_ready_callers(
     versions: &[&Version],
     timeout: Duration,
 ) -> Result<(), Status> {
-    let is_reordered = |version: &&Version| live.signature.reordered_matrix(&version.signature).is_some();
-    // The rules of the first feature level are the strictest. Versions that pass them and keep the order of their
-    // columns can share traffic without any change to callers.
-    if require_compatible(versions, FeatureLevel::default()).is_ok() && !versions.iter().any(is_reordered) {
+    // The rules of the first feature level are the strictest. Versions that pass them can share traffic without any
+    // change to callers.
+    if require_compatible(versions, FeatureLevel::default()).is_ok() {
         return Ok(());
     }
 
@@ -150,7 +150,7 @@ async fn require_ready_callers(
     Ok(())
 }
 
-/// Adds a warning to the notice of a rollout that changes number types or the columns of a matrix, or would split the
+/// Adds a warning to the notice of a rollout that changes number types, or would split the
 /// traffic between embedding models.
 pub(crate) fn with_rollout_warning(
     notice: String,
@@ -180,16 +180,7 @@ pub(crate) fn with_rollout_warning(
         )
     });
 
-    // A caller may send the matrix even if no recent request did, so a change of its columns always gets a warning.
-    let other_order = pair.and_then(|(old, new)| old.reordered_matrix(new)).map(|matrix| {
-        format!(
-            "the matrix '{matrix}' gets other columns or another order; a caller that sends it, and not \
-         named columns, must change or gets wrong predictions"
-        )
-    });
-    let notice =
-        joined(joined(joined(notice, other_types), other_order), earlier_rollback_warning(state, spec));
-
+    let notice = joined(joined(notice, other_types), earlier_rollback_warning(state, spec));
     let notice = joined(notice, cutover_warnings(running, state, spec));
     let splits = !matches!(spec.strategy, Strategy::BlueGreen { .. } | Strategy::Shadow { .. });
     if !splits {
@@ -236,7 +227,7 @@ pub(crate) fn joined(notice: String, warning: Option<String>) -> String {
 }
 
 /// Returns the version with the largest weight.
-pub(super) fn live<'a>(model: &'a Model, route: &Route) -> Option<&'a Version> {
+pub(crate) fn live<'a>(model: &'a Model, route: &Route) -> Option<&'a Version> {
     let (heaviest, _) = route.weights.iter().max_by_key(|(_, weight)| *weight)?;
     model.versions.get(heaviest).map(|version| &**version)
 }
@@ -268,6 +259,20 @@ fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<(), 
     }
     let Some(status) = refusal else { return Ok(()) };
     Err(Status::new(status.code(), format!("{}; {INCOMPATIBILITY_ADVICE}", status.message())))
+}
+
+/// Refuses to split traffic between versions that would read a sent matrix in different orders.
+pub(super) fn require_one_column_order(versions: &[&Version]) -> Result<(), Status> {
+    let mut pairs = versions.iter().flat_map(|one| versions.iter().map(move |other| (one, other)));
+    let Some((one, other)) = pairs.find(|(one, other)| one.reads_matrix_unlike(other)) else { return Ok(()) };
+    Err(Status::failed_precondition(format!(
+        "version '{}' reads a matrix as {}, and '{}' as {}, so they cannot share traffic; push the new one again, so \
+         that it inherits the callers' order, or change the callers and switch with `starling route set`",
+        one.label,
+        listed(one.sent_columns()),
+        other.label,
+        listed(other.sent_columns())
+    )))
 }
 
 /// Describes how the first incompatible version differs from the live one.
@@ -398,6 +403,7 @@ mod tests {
             packages: None,
             contract: None,
             json_outputs: Vec::new(),
+            column_order: Vec::new(),
         }
     }
 

@@ -34,14 +34,7 @@ pub(super) async fn check(
     let label: VersionLabel =
         starling_api::rollout_text::candidate_of(&wire_spec).unwrap_or_default().parse().map_err(invalid)?;
     let signature = serde_json::from_str(&request.signature).map_err(invalid)?;
-    make_ready(
-        &mut state,
-        &wire_spec.model.parse().map_err(invalid)?,
-        &label,
-        signature,
-        output_classes::from_wire(&request.classes),
-        request.json_outputs.clone(),
-    )?;
+    make_ready(&mut state, &wire_spec.model.parse().map_err(invalid)?, &label, signature, request)?;
 
     if let Some(model) = state.models.get(&wire_spec.model)
         && let Some(live) = model.version(&wire_spec.from.parse().map_err(invalid)?)
@@ -71,8 +64,7 @@ fn make_ready(
     model: &ModelName,
     label: &VersionLabel,
     signature: Signature,
-    classes: Vec<OutputClasses>,
-    json_outputs: Vec<String>,
+    request: &DryRunRolloutRequest,
 ) -> Result<(), Status> {
     let version = VersionRef::Label(label.clone());
     let find = |state: &State| state.models.get(model.as_str())?.version(&version).cloned();
@@ -113,13 +105,15 @@ fn make_ready(
                 settings,
                 packages: None,
                 contract,
-                json_outputs: json_outputs.into(),
+                json_outputs: request.json_outputs.clone().into(),
+                column_order: request.column_order.clone().into(),
             },
         )?;
     }
 
     let Some(ordinal) = find(state).map(|known| known.ordinal) else { return Ok(()) };
 
+    let classes = output_classes::from_wire(&request.classes);
     apply(state, ModelCommand::SetClasses { model: model.clone(), ordinal, classes })?;
     apply(state, ModelCommand::MarkReady { model: model.clone(), ordinal })
 }

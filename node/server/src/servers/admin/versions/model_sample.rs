@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_api::example_request::columns_of;
 use starling_domain::Ordinal;
 use starling_monitoring::inference_log::names::is_match;
 use starling_monitoring::inference_log::redacted_names;
@@ -25,11 +26,19 @@ pub(crate) async fn get(
     let running = node.running()?;
     models.check(&request.model)?;
     let mut sample = from_holder(running, &request, timeout).await?;
-    // Lower roles must not see redacted inputs, because a predictor's token may be published in a web page. The inputs
-    // are removed here, because the holder may be an older node that does not remove them.
+    let state = running.consensus.applied().state;
+    // Lower roles must not see redacted inputs, because a predictor's token may be published in a web page.
     if role < Role::Deployer {
-        let redacted = redacted_names(&running.consensus.applied().state, &request.model);
+        let redacted = redacted_names(&state, &request.model);
         sample.inputs.retain(|input| !is_match(&redacted, &input.name));
+    }
+    // A sample has the order of the model's file, which callers may not use.
+    let version =
+        state.models.get(&request.model).and_then(|it| it.versions.get(&Ordinal::new(request.ordinal)));
+    if let Some(version) = version.filter(|version| !version.column_order.is_empty()) {
+        let own = version.signature.matrix.as_slice();
+        let named = |input| columns_of(own, &input).unwrap_or_else(|| vec![input]);
+        sample.inputs = sample.inputs.into_iter().flat_map(named).collect();
     }
     Ok(sample)
 }

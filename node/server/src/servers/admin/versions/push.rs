@@ -12,7 +12,7 @@ use futures::{Stream, TryStreamExt};
 use starling_api::version_settings;
 use starling_domain::models::{Origin, OutputClasses, VersionSettings};
 use starling_domain::{
-    ArtifactDigest, Command, ModelCommand, ModelName, Ordinal, Phase, RequestId, Signature, State,
+    ArtifactDigest, Command, ModelCommand, ModelName, Ordinal, Phase, RequestId, Signature, State, Version,
     VersionLabel, VersionRef,
 };
 use starling_engine::bundle::{self, ModelKind};
@@ -31,6 +31,7 @@ use uuid::Uuid;
 
 use super::pushed_kind;
 use crate::servers::Node;
+use crate::servers::admin::release_checks::signature_compatibility::live;
 use crate::servers::admin::{Caller, invalid, request_id};
 use crate::servers::errors::{artifact_status, propose_status, read_status};
 use crate::servers::node::RunningNode;
@@ -45,6 +46,21 @@ pub(super) struct PushMetadata {
     size_bytes: u64,
     request_id: RequestId,
     origin: Option<Origin>,
+    default_settings: bool,
+}
+
+impl PushMetadata {
+    /// The version whose callers the new one is to serve, and from which it inherits what they rely on.
+    pub(super) fn predecessor<'a>(&self, state: &'a State) -> Option<&'a Version> {
+        let model = state.models.get(self.model.as_str()).filter(|_| !self.default_settings)?;
+        live(model, state.routes.get(self.model.as_str())?)
+    }
+
+    /// A remote service gets the caller's own body, so it inherits no order.
+    pub(super) fn column_order(&self, state: &State, signature: &Signature, is_remote: bool) -> Vec<String> {
+        let predecessor = self.predecessor(state).filter(|_| !is_remote);
+        predecessor.map(|live| live.column_order_for(signature)).unwrap_or_default()
+    }
 }
 
 /// Receives the file of a push or an inspection.
@@ -121,7 +137,8 @@ pub(crate) async fn push(
     // A *contract* is the request and response shape of a remote service. A local version may inherit it.
     let contract =
         if is_remote { contract } else { inherited_contract(&state, announced.model.as_str(), &signature) };
-    let contents = Contents { digest, size_bytes, signature, packages, contract, json_outputs };
+    let column_order = announced.column_order(&state, &signature, is_remote);
+    let contents = Contents { digest, size_bytes, signature, packages, contract, json_outputs, column_order };
     let pushed = register(running, &caller, announced, contents).await?;
     let origin_notice = match origin {
         Some(origin) => store_origin(running, &caller, &pushed, origin).await,
@@ -268,6 +285,7 @@ fn push_metadata(header: Header, max_artefact_bytes: u64) -> Result<PushMetadata
         digest: optional(header.sha256).map(|digest| digest.parse()).transpose().map_err(invalid)?,
         size_bytes: header.size_bytes,
         request_id: request_id(&header.request_id)?,
+        default_settings: header.default_settings,
         origin: header
             .origin
             .map(|origin| Origin::new(&origin.source, optional(origin.run), &origin.fingerprint)),
@@ -375,13 +393,14 @@ struct Contents {
     packages: Option<String>,
     contract: Option<String>,
     json_outputs: Vec<String>,
+    column_order: Vec<String>,
 }
 
 async fn register(
     running: &RunningNode,
     caller: &Caller,
     announced: PushMetadata,
-    Contents { digest, size_bytes, signature, packages, contract, json_outputs }: Contents,
+    Contents { digest, size_bytes, signature, packages, contract, json_outputs, column_order }: Contents,
 ) -> Result<PushVersionResponse, Status> {
     let PushMetadata { model, label, settings, request_id, .. } = announced;
     let register = ModelCommand::RegisterVersion {
@@ -394,6 +413,7 @@ async fn register(
         packages,
         contract,
         json_outputs: json_outputs.into(),
+        column_order: column_order.into(),
     };
 
     let consensus = &running.consensus;
