@@ -104,8 +104,7 @@ pub(crate) fn read(
     }
 
     let mut signature = with_trial_shapes(declared, session.output_kinds(), &finding);
-    let unused_code = bundle::unused_code(path).map(str::to_owned);
-    let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_code, unused_names];
+    let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_names];
     let mut notes = session.notes().clone();
     notices.extend(notes.warnings().cloned().map(Some));
 

@@ -317,11 +317,12 @@ class WithPickles(ChainTest):
         self.assertIn("step 'target.pkl' gives 'output' (FP64 [-1, 4])", self.refusal(of_target, self.net))
 
     @pytest.mark.long
-    def test_a_folder_without_steps_is_served_as_its_network_or_its_pickle(self):
+    def test_a_folder_with_a_network_and_a_scaler_needs_its_steps(self):
         self.pickled(SCALER, "scaler.pkl")
-        printed = self.pushed(self.files, "--steps", "scaler.pkl")
-        self.assertRegex(printed, "does not load '?net.onnx.* name all steps in their order by --steps")
+        self.assertIn("`--steps scaler.pkl,net.onnx`", self.refusal(self.files, "--steps", "scaler.pkl"))
         self.net.rename(self.files / "model.onnx")
+        self.assertIn("`--steps scaler.pkl,model.onnx`", self.refusal(self.files))
+        (self.files / ".starlingignore").write_text("scaler.pkl\n")
         self.pushed(self.files)
         self.assert_close(self.outputs(), {"y": self.features})
 

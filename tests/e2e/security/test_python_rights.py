@@ -122,14 +122,18 @@ class Rights(unittest.TestCase):
             self.assertEqual([float(row["twice"]) for row in csv.DictReader(answers.splitlines())], [2, 10])
         self.assert_refused("--trust-code allows that", here.grpc, "run", "lent", "--from", "rows.csv", "--to", "-", code=2)
 
-    def test_code_beside_a_graph_is_never_run(self):
+    def test_code_beside_a_graph_takes_the_right_to_push_code(self):
         both = folder / "both"
         both.mkdir()
         (both / "model.onnx").write_bytes((MODELS / "digits-v1.onnx").read_bytes())
         (both / "model.py").write_text(MODEL)
-        # So it takes no right to push code.
         code, _, remarks = starling(here.grpc, "model", "push", "both", both, user=SOMEBODY)
-        self.assertEqual((code, "model.py is not used, because model.onnx" in remarks), (0, True), remarks)
+        self.assertEqual((code > 0, "cannot push a Python model" in remarks), (True, True), remarks)
+        packed = shutil.make_archive(folder / "both-packed", "tar", both)
+        code, _, remarks = starling(here.grpc, "model", "push", "both", packed, user=SOMEBODY)
+        self.assertEqual((code > 0, "model.py would not run" in remarks), (True, True), remarks)
+        (both / ".starlingignore").write_text("model.py\n")
+        self.assertEqual(starling(here.grpc, "model", "push", "both", both, user=SOMEBODY)[0], 0)
 
     def test_steps_are_code_if_python_loads_any_of_them(self):
         steps = folder / "steps"

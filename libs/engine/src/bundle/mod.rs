@@ -29,6 +29,7 @@ mod safetensors;
 mod steps;
 mod text_files;
 pub mod unpack;
+mod unused_parts;
 mod zip_names;
 
 #[cfg(fuzzing)]
@@ -54,8 +55,8 @@ pub use left_out::ExcludedFolder;
 pub use nested::{NestedFile, nested_files};
 pub use pack::Contents;
 pub(crate) use python_files::{FolderKind, python_files};
+pub use python_form::{ENTRY_OPTION, has_entry, has_saved_model, needs_entry};
 pub(crate) use python_form::{Library, PythonModelFormat};
-pub use python_form::{has_saved_model, unused_code};
 pub(crate) use safetensors::SafeTensors;
 pub use steps::{STEPS_OPTION, is_keyword_step, split_step, step_kind};
 pub(crate) use text_files::{

@@ -6,12 +6,15 @@ use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
-use super::python_form::{is_compressed_pickle, is_compressed_without_ending};
+use serde_json::{Map, Value};
+use tempfile::NamedTempFile;
+
+use super::python_form::{is_compressed_pickle, is_compressed_without_ending, require_sample};
 use super::text_files::has_text_config;
 use super::{
-    BundleError, CODE, ExcludedFolder, FolderKind, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX, IGNORE_FILE,
-    IgnoreRules, MODEL, ModelFiles, ModelKind, PythonModelFormat, TextFiles, golden_in, golden_samples,
-    python_files,
+    BundleError, CODE, ENTRY_OPTION, ExcludedFolder, FolderKind, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX,
+    IGNORE_FILE, IgnoreRules, MODEL, ModelFiles, ModelKind, OPTIONS_FILE, PythonModelFormat, TextFiles,
+    golden_in, golden_samples, needs_entry, python_files, unused_parts,
 };
 use crate::named_columns::naming;
 use crate::outputs::output_map::OutputMap;
@@ -25,6 +28,10 @@ pub struct Contents {
     members: BTreeMap<String, PathBuf>,
     left_out: BTreeMap<String, ExcludedFolder>,
     is_saved_by_python: bool,
+    /// The folder that was packed. `None` for a file.
+    folder: Option<PathBuf>,
+    /// Whether [`ENTRY_OPTION`] is added to the options while they are written.
+    adds_entry: bool,
 }
 
 impl Contents {
@@ -36,7 +43,12 @@ impl Contents {
     /// # Errors
     /// Fails like [`ModelFiles::at`], and if two golden samples have the same name.
     pub fn new(path: &Path, golden: &[PathBuf]) -> Result<Self, BundleError> {
-        Self::from_kind(ModelKind::new(path)?, path, golden)
+        if !needs_entry(path) {
+            return Self::from_kind(ModelKind::new(path)?, path, golden);
+        }
+        require_sample(path)?;
+        let contents = Self::from_kind(ModelKind::Python, path, golden)?;
+        Ok(Self { is_saved_by_python: false, adds_entry: true, ..contents })
     }
 
     /// Like [`Self::new`], for a folder that the user declares to be a text model, whatever its architecture is.
@@ -73,7 +85,7 @@ impl Contents {
                     || !crate::outputs::output_classes::declared(path)
                         .is_ok_and(|classes| classes.is_empty());
                 if has_options {
-                    members.insert(super::OPTIONS_FILE.to_owned(), path.join(super::OPTIONS_FILE));
+                    members.insert(OPTIONS_FILE.to_owned(), path.join(OPTIONS_FILE));
                 }
                 (files.model, members, files.golden)
             }
@@ -127,7 +139,27 @@ impl Contents {
 
         let is_saved_by_python =
             kind.needs_python() && !matches!(PythonModelFormat::new(path), Ok(Some(PythonModelFormat::Code)));
-        Ok(Self { model, members, left_out, is_saved_by_python })
+        let folder = path.is_dir().then(|| path.to_owned());
+        Ok(Self { model, members, left_out, is_saved_by_python, folder, adds_entry: false })
+    }
+
+    /// Refuses a folder with a file that looks like a part of the model, and that would not run. `has_own_steps` is
+    /// false if the option `steps` does not come from the user. Blocking.
+    pub fn check_parts(&self, has_own_steps: bool) -> Result<(), BundleError> {
+        let is_compared = prediction_tables().any(|name| self.members.contains_key(&name));
+        match &self.folder {
+            Some(folder) if !is_compared && !self.adds_entry => {
+                unused_parts::check(folder, &self.options()?, has_own_steps)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn options(&self) -> Result<Map<String, Value>, BundleError> {
+        let Some(file) = self.file(OPTIONS_FILE) else { return Ok(Map::new()) };
+        let text = std::fs::read_to_string(file).map_err(|error| BundleError::io(file, error))?;
+        serde_json::from_str(text.trim_start_matches('\u{feff}'))
+            .map_err(|error| BundleError::NoModel(format!("{OPTIONS_FILE}: {error}")))
     }
 
     /// Adds a file under this name, which replaces one of the same name.
@@ -193,7 +225,18 @@ impl Contents {
     /// Writes the tar. Blocking.
     pub fn write(&self, out: impl Write) -> Result<(), BundleError> {
         let mut builder = tar::Builder::new(BufWriter::new(out));
-        for (name, path) in &self.members {
+        let mut members = self.members.clone();
+        let mut options_file = None;
+        if self.adds_entry {
+            let mut options = self.options()?;
+            options.insert(ENTRY_OPTION.to_owned(), CODE.into());
+            let written = NamedTempFile::new()
+                .and_then(|mut file| write!(file, "{}", Value::Object(options)).map(|()| file));
+            let file = options_file
+                .insert(written.map_err(|error| BundleError::io(Path::new(OPTIONS_FILE), error))?);
+            members.insert(OPTIONS_FILE.to_owned(), file.path().to_owned());
+        }
+        for (name, path) in &members {
             append(&mut builder, name, path).map_err(|error| BundleError::io(path, error))?;
         }
         let finish = || builder.into_inner()?.flush();

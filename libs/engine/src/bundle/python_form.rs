@@ -10,17 +10,21 @@ use super::options::read_option;
 use super::steps::{self, ListedStep, Step};
 use super::text_files::is_text_model;
 use super::zip_names::zip_names;
-use super::{BundleError, CODE, IgnoreRules, MODEL, compiled_file_at, files_in, files_with_extension};
+use super::{
+    BundleError, CODE, IGNORE_FILE, IgnoreRules, MODEL, compiled_file_at, files_in, files_with_extension,
+};
 use crate::mlserver;
 use crate::remote::REMOTE_FILE;
 
-/// The starts of the lines that make a `model.py` the model, although an ONNX file is next to it.
+/// The option that makes `model.py` the model, whatever else the folder has. Packing adds it.
+pub const ENTRY_OPTION: &str = "entry";
+/// The starts of the lines that define a model's function.
 const PREDICT: [&str; 2] = ["def predict(", "predict ="];
-/// These do not, or stored versions would change their kind.
+/// Next to an ONNX file, these count only with [`ENTRY_OPTION`], or stored versions would change their kind.
 const OTHER_FUNCTIONS: [&str; 4] =
     ["async def predict(", "def predict_row(", "async def predict_row(", "predict_row ="];
 /// Maximum number of bytes of `model.py` that are searched for `predict`. Also limits how much of `MLmodel` is read.
-const CODE_BYTES_MAX: u64 = 1 << 20;
+pub(super) const CODE_BYTES_MAX: u64 = 1 << 20;
 const COMPRESSIONS: [&str; 5] = ["gz", "bz2", "xz", "lzma", "lz4"];
 /// The first bytes of each of [`COMPRESSIONS`].
 const COMPRESSED_STARTS: [&[u8]; 5] = [b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x5d\0\0", b"\x04\x22\x4d\x18"];
@@ -73,7 +77,10 @@ impl PythonModelFormat {
             let saved = Vec::from_iter(steps.into_iter().filter_map(ListedStep::into_saved));
             return Ok((!saved.is_empty()).then_some(Self::Steps(saved)));
         }
-        // For backward compatibility, a folder with `model.onnx` is an ONNX model even if it also has Python files.
+        let code = path.join(CODE);
+        if has_entry(path) && ignored.keeps(path, &code) {
+            return Ok(Some(Self::Code));
+        }
         if ignored.keeps(path, &path.join(MODEL)) {
             return Ok(None);
         }
@@ -82,7 +89,6 @@ impl PythonModelFormat {
             return Ok(Some(Self::MlFlow));
         }
         let has_onnx = !files_with_extension(path, "onnx")?.is_empty();
-        let code = path.join(CODE);
         // Next to an ONNX model, `model.py` may be the script that exported it.
         if ignored.keeps(path, &code) && (!has_onnx || has_line(&code, &PREDICT)?) {
             return Ok(Some(Self::Code));
@@ -99,42 +105,31 @@ pub fn has_saved_model(folder: &Path) -> bool {
     )
 }
 
-/// Returns a warning if the folder has a `model.py` or MLServer's settings, and they are not used. Blocking.
-pub fn unused_code(folder: &Path) -> Option<&'static str> {
-    let code = folder.join(CODE);
-    let ignored = IgnoreRules::new(folder).unwrap_or_default();
-    if has_unused_settings(folder, &ignored) {
-        return Some(
-            "model-settings.json is not used, and neither is a class that it names; `starling model import-mlserver` uses both",
-        );
-    }
-    if !ignored.keeps(folder, &code) {
-        return None;
-    }
-
-    let has_other_function = has_line(&code, &OTHER_FUNCTIONS).unwrap_or(false);
-    let has_predict = has_line(&code, &PREDICT).unwrap_or(false);
-    if ignored.keeps(folder, &folder.join(MODEL)) {
-        return (has_predict || has_other_function).then_some(
-            "model.py is not used, because model.onnx next to it is the model; give that file another name to have model.py serve requests",
-        );
-    }
-    let has_onnx = files_with_extension(folder, "onnx").is_ok_and(|files| !files.is_empty());
-    (has_onnx && has_other_function && !has_predict).then_some(
-        "model.py is not used, because the ONNX file next to it is the model; move that file into a subfolder to have model.py serve requests",
-    )
+pub fn has_entry(folder: &Path) -> bool {
+    read_option(folder, ENTRY_OPTION).is_some()
 }
 
-fn has_unused_settings(folder: &Path, ignored: &IgnoreRules) -> bool {
-    let settings = folder.join(mlserver::SETTINGS_FILE);
-    // The importer pushes the folder of an MLflow model as it is.
-    let names_mlflow = || {
-        head(&settings, CODE_BYTES_MAX)
-            .is_ok_and(|text| String::from_utf8_lossy(&text).contains(".MLflowRuntime"))
-    };
-    ignored.keeps(folder, &settings)
-        && [STEPS_OPTION, mlserver::SETTINGS_OPTION].iter().all(|key| read_option(folder, key).is_none())
-        && !names_mlflow()
+/// Whether the folder's `model.py` has a model's function, and would be skipped for an ONNX file without
+/// [`ENTRY_OPTION`]. Blocking.
+pub fn needs_entry(folder: &Path) -> bool {
+    let code = folder.join(CODE);
+    IgnoreRules::new(folder).is_ok_and(|ignored| ignored.keeps(folder, &code))
+        && read_option(folder, STEPS_OPTION).is_none()
+        && matches!(PythonModelFormat::new(folder), Ok(None))
+        && has_line(&code, &[&PREDICT[..], &OTHER_FUNCTIONS].concat()).unwrap_or(false)
+}
+
+/// Refuses a `model.py` that may be either the model or the script that exported the ONNX file next to it.
+pub(super) fn require_sample(folder: &Path) -> Result<(), BundleError> {
+    let starts =
+        ["sample", "samples"].map(|name| [" =", "=", ":"].map(|next| format!("{name}{next}"))).concat();
+    if has_line(&folder.join(CODE), &Vec::from_iter(starts.iter().map(String::as_str)))? {
+        return Ok(());
+    }
+    Err(BundleError::NoModel(format!(
+        "{CODE} has a function that predicts, but no `sample`, and an ONNX file is next to it. Add a `sample` to serve \
+         the code, or add the line `{CODE}` to {IGNORE_FILE} to serve the ONNX file alone"
+    )))
 }
 
 /// Finds the model in a folder that has one file of a library, perhaps with a sample and requirements.
@@ -323,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn code_that_a_graph_leaves_unused_is_reported() {
+    fn code_next_to_a_graph_needs_an_entry() {
         let code = "def predict(rows):\n    return rows\n";
         for (files, expected) in [
             (&[("model.onnx", ""), ("model.py", code)][..], true),
@@ -332,8 +327,9 @@ mod tests {
             (&[("net.onnx", ""), ("model.py", "async def predict(rows): ...")], true),
             (&[("net.onnx", ""), ("model.py", "def predict_row(row): ...")], true),
             (&[("model.py", "def predict_row(row): ...")], false),
+            (&[("model.onnx", ""), ("model.py", code), ("starling.json", r#"{"entry": "model.py"}"#)], false),
         ] {
-            assert_eq!(unused_code(folder_with(files).path()).is_some(), expected, "{files:?}");
+            assert_eq!(needs_entry(folder_with(files).path()), expected, "{files:?}");
         }
     }
 

@@ -1,7 +1,7 @@
 //! The keys of `starling.json`, and whether a new version inherits each from the live version. Options are written
 //! only through this list, so every new option needs an inheritance rule.
 
-use starling_engine::bundle::STEPS_OPTION;
+use starling_engine::bundle::{ENTRY_OPTION, STEPS_OPTION};
 use starling_engine::gpu::gpu_options::GPU_OPTIONS_KEY;
 use starling_engine::json_outputs::JSON_OUTPUTS_OPTION;
 use starling_engine::mlserver::SETTINGS_OPTION;
@@ -52,6 +52,7 @@ option_keys! {
     JsonOutputs = JSON_OUTPUTS_OPTION, Setting;
     MlServerSettings = SETTINGS_OPTION, Setting;
     Steps = STEPS_OPTION, Never;
+    Entry = ENTRY_OPTION, Never;
     Inputs = INPUTS_OPTION, Never;
     Categories = "categories", StatedAgain;
     Classes = CLASSES_OPTION, StatedAgain;

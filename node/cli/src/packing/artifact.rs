@@ -31,8 +31,6 @@ pub struct LocalArtifact {
     /// In lower-case hexadecimal digits.
     pub sha256: String,
     pub size_bytes: u64,
-    /// A note about an unused file that the user may mistake for the model.
-    pub unused: Option<&'static str>,
     /// A note on which file in a subfolder was chosen as the model.
     pub choice: Option<String>,
     /// The source of the model, if it should be stored with the version.
@@ -144,9 +142,7 @@ impl LocalArtifact {
                 ..Self::read_with_options(path, golden, sample, &options)?
             });
         }
-        let artifact = Self::new(source_of(path, golden, sample, declared == DeclaredKind::Steps)?)?;
-        let unused = if declared == DeclaredKind::Steps { None } else { bundle::unused_code(path) };
-        Ok(Self { unused, ..artifact })
+        Self::new(source_of(path, golden, sample, declared == DeclaredKind::Steps)?)
     }
 
     /// Adds the options to the `starling.json` of the model's folder.
@@ -199,7 +195,6 @@ impl LocalArtifact {
         contents.add(OPTIONS_FILE, file.path());
 
         Ok(Self {
-            unused: self.unused,
             choice: self.choice,
             _options_file: Some(Arc::new(file)),
             ..Self::new(Source::Bundle(contents))?
@@ -250,7 +245,6 @@ impl LocalArtifact {
             source,
             sha256,
             size_bytes: 0,
-            unused: None,
             choice: None,
             origin: None,
             default_settings: false,
@@ -272,10 +266,17 @@ impl LocalArtifact {
     /// Writes all bytes to a new file to run the model locally, and prints the `choice` note. Blocks the thread.
     #[cfg(feature = "tables")]
     pub fn save(&self, path: &Path) -> Result<(), CliError> {
+        self.check_parts()?;
         let file =
             File::create(path).map_err(|error| CliError::Local(format!("{}: {error}", path.display())))?;
         self.choice.iter().for_each(|line| crate::output::note(line));
         self.write_to(file)
+    }
+
+    /// Refuses a folder with a part of the model that would not run. Blocks the thread.
+    pub fn check_parts(&self) -> Result<(), CliError> {
+        let Source::Bundle(contents) = &self.source else { return Ok(()) };
+        contents.check_parts(self.choice.is_none()).map_err(|error| CliError::Local(error.to_string()))
     }
 
     /// Lines that tell the user what is packed; none for a file that is sent as it is. Blocks the thread.

@@ -9,7 +9,7 @@ use indicatif::HumanBytes;
 use starling_api::version_settings::ModelOptions;
 use starling_api::{model_sources, version_settings};
 use starling_connectors::sources::{ModelSource, Poller, ResolvedSource, SourceError};
-use starling_engine::bundle::{ModelKind, step_kind};
+use starling_engine::bundle::{ModelKind, needs_entry, step_kind};
 use starling_proto::admin::{Origin, Version, VersionSettings};
 use tempfile::TempDir;
 use tonic::{Code, Status};
@@ -149,7 +149,9 @@ pub async fn fetch(
     let path = model_sources::unpack_compressed(&fetched, scratch.path())?;
 
     // If the model's kind is not known, as for an archive, it is treated as if it had code.
-    require_trust(source, ModelKind::running(&path, None).ok(), trust_code)?;
+    let kind =
+        if needs_entry(&path) { Some(ModelKind::Python) } else { ModelKind::running(&path, None).ok() };
+    require_trust(source, kind, trust_code)?;
 
     Ok(LocalCopy {
         path,

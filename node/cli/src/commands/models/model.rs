@@ -379,9 +379,6 @@ pub async fn upload(
 ) -> Result<PushVersionResponse, CliError> {
     artifact.notes().iter().for_each(|line| output::note(line));
     let answer = send(model, label, settings, artifact, |parts| client.push_version(parts)).await?;
-    if let Some(unused) = artifact.unused.filter(|unused| !answer.notice.contains(unused)) {
-        output::note(&format!("warning: {model} {}: {unused}", answer.label));
-    }
     if !answer.notice.is_empty() {
         output::note(&format!("warning: {model} {}: {}", answer.label, answer.notice));
     }
@@ -399,6 +396,7 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
     artifact: &LocalArtifact,
     call: impl FnOnce(ReceiverStream<PushVersionRequest>) -> Call,
 ) -> Result<Answer, CliError> {
+    artifact.check_parts()?;
     let header = push_version_request::Header {
         model: model.to_owned(),
         label: label.to_owned(),

@@ -83,9 +83,6 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
     }
     database::configure(databases()?);
     starling_worker::limit_memory();
-    if let Some(unused) = bundle::unused_code(Path::new(&args.model)) {
-        output::note(&format!("{}: {unused}", args.model));
-    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -93,7 +90,7 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         .map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
 
     // Options and steps are packed with the model into a tar, as for a push, but without samples.
-    if !args.options.is_empty() || steps.is_some() {
+    if !args.options.is_empty() || steps.is_some() || bundle::needs_entry(Path::new(&args.model)) {
         let model = match steps {
             Some(steps) => runtime.block_on(steps.gather(args.trust_code))?,
             None => LocalCopy::at(Path::new(&args.model)),
@@ -102,6 +99,8 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         let artifact = LocalArtifact::read_with_options(&model.path, &[], None, &args.options);
         artifact.map_err(|error| model.name_source(error))?.save(&bundle)?;
         args.bundle = Some(bundle.display().to_string());
+    } else if let Ok(contents) = bundle::Contents::new(Path::new(&args.model), &[]) {
+        contents.check_parts(true).map_err(|error| CliError::Local(format!("{}: {error}", args.model)))?;
     }
 
     let target = target(&args)?;

@@ -39,7 +39,7 @@ pub async fn open(
         return download(model, cluster, options).await;
     }
     let mut file = ModelFile { max_batch: cluster.max_batch, ..ModelFile::at(path) };
-    if nested_model::find(path)?.is_some() {
+    if nested_model::find(path)?.is_some() || starling_engine::bundle::needs_entry(path) {
         let folder = tempfile::tempdir().map_err(disk_error)?;
         file.path = folder.path().join("model.tar");
         file.folder = Some(folder);

@@ -318,6 +318,8 @@ fn pack(fetched: &Path, scratch: &Path, options: Option<&LiveOptions>) -> Result
         contents.add(OPTIONS_FILE, &options_folder.join(OPTIONS_FILE));
     }
 
+    contents.iter().try_for_each(|contents| contents.check_parts(true)).map_err(StepError::permanent)?;
+
     // A single model file needs no archive around it.
     let contents = contents.filter(|contents| contents.single_file() != Some(path.as_path()));
     let package = Package { path, contents, kind, sha256: String::new(), has_additions };

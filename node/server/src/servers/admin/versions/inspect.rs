@@ -36,14 +36,20 @@ pub(crate) async fn inspect(
 ) -> Result<InspectVersionResponse, Status> {
     let (announced, mut upload) = push::receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
-    let Inspection { signature, classes, json_outputs, is_remote, .. } =
-        push::inspect(&node, &caller, announced.model.as_str(), file.clone(), announced.settings, |_| Ok(()))
-            .await?;
+    let Inspection { signature, classes, json_outputs, is_remote, .. } = push::inspect(
+        &node,
+        &caller,
+        announced.model.as_str(),
+        file.clone(),
+        announced.settings,
+        push::check_upload(&node)?,
+    )
+    .await?;
     let files = read_files(file).await?;
 
     let state = lists::state(node.running()?, false, caller.timeout).await?.state;
     let mut response = InspectVersionResponse {
-        signature: serde_json::to_string(&signature).map_err(|error| Status::internal(error.to_string()))?,
+        signature: serde_json::to_string(&signature).map_err(internal)?,
         feature_names: feature_names(&signature),
         classes: output_classes::to_wire(&output_classes::entries_to_store(&classes)),
         json_outputs,
@@ -117,8 +123,8 @@ pub(super) async fn own_classes(
     options: Option<LiveOptions>,
 ) -> Result<Vec<OutputClasses>, Status> {
     let prepare = move |folder: &Path| {
-        options.map(|options| options.write_to(folder)).transpose()?;
-        remove_option(folder, OptionKey::OutputMap)
+        options.map(|options| options.write_to(folder)).transpose().map_err(internal)?;
+        remove_option(folder, OptionKey::OutputMap).map_err(internal)
     };
     Ok(push::inspect(node, caller, model, file, settings, prepare).await?.classes)
 }
@@ -147,11 +153,16 @@ pub(super) async fn own_names(
     file: PathBuf,
     settings: VersionSettings,
 ) -> Result<Vec<String>, Status> {
-    match push::inspect(node, caller, model, file, settings, remove_samples_and_columns).await {
+    let prepare = |folder: &Path| remove_samples_and_columns(folder).map_err(internal);
+    match push::inspect(node, caller, model, file, settings, prepare).await {
         Ok(inspection) => Ok(feature_names(&inspection.signature)),
         Err(status) if status.code() == Code::InvalidArgument => Ok(Vec::new()),
         Err(status) => Err(status),
     }
+}
+
+fn internal(error: impl std::fmt::Display) -> Status {
+    Status::internal(error.to_string())
 }
 
 fn remove_samples_and_columns(folder: &Path) -> io::Result<()> {

@@ -4,18 +4,18 @@
 //! first, because the state machine refuses a label that is in use.
 
 use std::fmt::Display;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
 use starling_api::version_settings;
-use starling_domain::models::{Origin, OutputClasses, VersionSettings};
+use starling_domain::models::{INHERITANCE_SINCE, Origin, OutputClasses, VersionSettings};
 use starling_domain::{
-    ArtifactDigest, Command, ModelCommand, ModelName, Ordinal, Phase, RequestId, Signature, State, Version,
-    VersionLabel, VersionRef,
+    ArtifactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, RequestId, Signature,
+    State, Version, VersionLabel, VersionRef,
 };
-use starling_engine::bundle::{self, ModelKind};
+use starling_engine::bundle::{self, ENTRY_OPTION, ModelKind, OPTIONS_FILE};
 use starling_engine::outputs::output_classes;
 use starling_engine::{EngineContext, Inspection};
 use starling_proto::admin::push_version_request::{Header, Part};
@@ -105,7 +105,7 @@ pub(crate) async fn push(
         contract,
         json_outputs,
         classes,
-    } = inspect(&node, &caller, announced.model.as_str(), file, settings, |_| Ok(())).await?;
+    } = inspect(&node, &caller, announced.model.as_str(), file, settings, check_upload(&node)?).await?;
 
     let state = running.consensus.applied().state;
     let classes = output_classes::entries_to_store(&classes);
@@ -316,6 +316,32 @@ async fn receive(
     Ok(())
 }
 
+/// The feature level that all members support. The cluster's level lags briefly after a node starts.
+fn supported_level(state: &State) -> FeatureLevel {
+    state.members.iter().map(|member| member.max_feature_level).min().unwrap_or_default()
+}
+
+/// Returns the check of an unpacked upload. Stored versions need not pass it.
+pub(super) fn check_upload(node: &Node) -> Result<impl FnOnce(&Path) -> Result<(), Status> + use<>, Status> {
+    let level = supported_level(&node.running()?.consensus.applied().state);
+    Ok(move |folder: &Path| {
+        if bundle::needs_entry(folder) {
+            return Err(invalid(format!(
+                "model.py would not run, because an ONNX file is next to it; push the folder with this release's \
+                 command line, or add \"{ENTRY_OPTION}\": \"model.py\" to its {OPTIONS_FILE}"
+            )));
+        }
+        if level < INHERITANCE_SINCE && bundle::has_entry(folder) {
+            return Err(Status::failed_precondition(
+                "model.py next to an ONNX file needs all nodes to be upgraded",
+            ));
+        }
+        // The engine reports other faults of the folder.
+        bundle::Contents::new(folder, &[])
+            .map_or(Ok(()), |contents| contents.check_parts(true).map_err(invalid))
+    })
+}
+
 /// Reads the file or bundle with its engine. Returns its signature, or the reason why it is refused. `prepare` may change
 /// the folder into which a bundle was unpacked. `model` is the name of the version's model.
 pub(super) async fn inspect(
@@ -324,19 +350,16 @@ pub(super) async fn inspect(
     model: &str,
     file: PathBuf,
     settings: VersionSettings,
-    prepare: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
+    prepare: impl FnOnce(&Path) -> Result<(), Status> + Send + 'static,
 ) -> Result<Inspection, Status> {
     let running = node.running()?;
     let artifacts = running.artifacts.clone();
 
-    // Use the feature level that all members support, because the cluster's level lags briefly after a node starts.
-    let lowest_level = |state: &State| state.members.iter().map(|member| member.max_feature_level).min();
     let state = running.consensus.applied().state;
-    let supported_level = lowest_level(&state).unwrap_or_default();
     let onnx = node
         .onnx
         .clone()
-        .for_cluster_at(supported_level)
+        .for_cluster_at(supported_level(&state))
         .for_model(Some(model))
         .with_env(declared::env(&state, model));
 
@@ -361,7 +384,7 @@ fn inspect_unpacked(
     file: &Path,
     settings: &VersionSettings,
     check: impl Fn(&ModelKind) -> Result<(), Status>,
-    prepare: impl FnOnce(&Path) -> io::Result<()>,
+    prepare: impl FnOnce(&Path) -> Result<(), Status>,
 ) -> Result<Inspection, Status> {
     let refused =
         |reason: &dyn Display| Status::invalid_argument(format!("not a model that can be served: {reason}"));
@@ -381,7 +404,7 @@ fn inspect_unpacked(
         }
     })?;
     bundle::unpack(file, scratch.path()).map_err(|error| refused(&error))?;
-    prepare(scratch.path()).map_err(|error| Status::internal(error.to_string()))?;
+    prepare(scratch.path())?;
     read(scratch.path())
 }
 

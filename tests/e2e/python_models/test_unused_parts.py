@@ -1,0 +1,139 @@
+"""A push or a local run that would leave out a part of the model is refused, and its advice works."""
+
+import json
+import os
+import pickle
+import re
+import shutil
+from unittest import mock
+
+import joblib
+import numpy as np
+import pandas as pd
+import pytest
+import xgboost
+from onnx_file import identity
+from sklearn.linear_model import LinearRegression
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
+
+from node import Node
+
+ROWS = pd.DataFrame({"cents": np.arange(1.0, 40.0)})
+SCALER = StandardScaler().fit(ROWS)
+MODEL = LinearRegression().fit(SCALER.transform(ROWS), ROWS.cents * 2)
+ECHO = identity([("x", "y", "FP32", [-1, 1])])
+CODE = "sample = {'x': [1.0]}\ndef predict(rows):\n    return {'y': rows['x'] / 100}\n"
+HANDLERS = {
+    "code/inference.py": "def predict_fn(rows, model):\n    pass\n",
+    "score.py": "def init():\n    pass\ndef run(rows):\n    pass\n",
+    "server.py": "import litserve as ls\nclass Api(ls.LitAPI):\n    pass\n",
+    "service.py": "import bentoml\n@bentoml.service\nclass Churn:\n    pass\n",
+    "predictor.py": "from kserve import Model\nclass Churn(Model):\n    pass\n",
+    "app/main.py": "from fastapi import FastAPI\r\napp = FastAPI()\r\n@app.post('/')\r\ndef f():\r\n    pass\r\n",
+    "app.py": "import flask\ndef make(app):\n    @app.route('/')\n    def f():\n        pass\n",
+    "model-settings.json": json.dumps({"implementation": "models.Churn"}),
+}
+
+
+@pytest.fixture(scope="module")
+def node():
+    with mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"):
+        node = Node()
+        yield node
+    node.stop()
+
+
+def write(folder, files):
+    for name, contents in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(contents.encode() if isinstance(contents, str) else contents)
+    return folder
+
+
+def refusal(node, *arguments):
+    done = node.attempt(*arguments)
+    assert done.returncode, done.stderr
+    return " ".join(done.stderr.split())
+
+
+def accepted(node, name, *arguments):
+    done = node.attempt("model", "push", name, *arguments)
+    assert done.returncode == 0 and "warning" not in done.stderr, done.stderr
+
+
+def answer(node, name, row):
+    status, _, text = node.post(f"/v1/models/{name}:predict", row)
+    assert status == 200, text
+    return np.ravel(list(json.loads(text).values())).tolist()
+
+
+@pytest.mark.parametrize("name", HANDLERS)
+def test_a_handler_is_refused_until_it_is_ignored(node, tmp_path, name):
+    folder = write(tmp_path, {"model.onnx": ECHO, name: HANDLERS[name]})
+    said = refusal(node, "model", "push", "handled", folder)
+    assert f"would not use {name}" in said
+    write(folder, {".starlingignore": re.search(r"the line `(.*?)`", said)[1]})
+    accepted(node, "handled", folder)
+
+
+def test_a_tar_a_nested_model_and_a_local_run_are_checked_too(node, tmp_path):
+    files = {"models/churn.pkl": pickle.dumps(MODEL), "score.py": HANDLERS["score.py"]}
+    folder = write(tmp_path / "project", files)
+    ROWS.to_csv(tmp_path / "rows.csv", index=False)
+    flat = write(tmp_path / "flat", {"model.onnx": ECHO, "score.py": HANDLERS["score.py"]})
+    for arguments in (
+        ("model", "push", "nested", folder),
+        ("model", "push", "packed", shutil.make_archive(flat, "tar", flat)),
+        *(("run", model, "--from", tmp_path / "rows.csv", "--to", "-") for model in (folder, flat)),
+    ):
+        assert "would not use score.py" in refusal(node, *arguments)
+    accepted(node, "nested", folder, "--steps", "models/churn.pkl")
+
+
+@pytest.mark.parametrize("compress", [0, 3, ("gzip", 3), ("xz", 3)])
+def test_a_scaler_is_refused_whatever_its_compression(node, tmp_path, compress):
+    booster = xgboost.train({"nthread": 1}, xgboost.DMatrix(SCALER.transform(ROWS), ROWS.cents), 2)
+    for model, contents in (("model.onnx", ECHO), ("model.ubj", booster.save_raw())):
+        folder = write(tmp_path / model, {model: contents, "parts/notes.txt": ""})
+        joblib.dump(SCALER, folder / "parts/scaler.joblib", compress)
+        assert f"`--steps parts/scaler.joblib,{model}`" in refusal(node, "model", "push", "scaled", folder)
+
+
+def test_the_advised_steps_give_the_predictions_of_training(node, tmp_path):
+    for name, top, inner in (("first", MODEL, SCALER), ("second", SCALER, MODEL)):
+        folder = write(tmp_path / name, {"a.pkl": pickle.dumps(top), "parts/b.pkl": pickle.dumps(inner)})
+        steps = re.search(r"`--steps (.*?)`", refusal(node, "model", "push", name, folder))[1]
+        accepted(node, name, folder, "--steps", steps)
+        assert answer(node, name, {"cents": 7}) == pytest.approx([14])
+
+
+def test_saved_means_are_refused(node, tmp_path):
+    np.save(write(tmp_path, {"model.onnx": ECHO}) / "train_mean.npy", SCALER.mean_)
+    assert "train_mean.npy" in refusal(node, "model", "push", "centred", tmp_path)
+
+
+def test_data_scripts_and_other_models_pass_in_silence(node, tmp_path):
+    whole = pickle.dumps(make_pipeline(SCALER, MODEL))
+    files = {
+        "model.pkl": whole,
+        "old/model.pkl": whole,
+        "old/net.onnx": ECHO,
+        "data/rows.pkl": pickle.dumps(ROWS),
+        "train.py": "from sklearn.preprocessing import StandardScaler\ndef run():\n    pass\n",
+        ".ipynb_checkpoints/app.py": HANDLERS["app.py"],
+    }
+    np.save(write(tmp_path, files) / "data/meaning.npy", ROWS)
+    accepted(node, "project", tmp_path)
+
+
+def test_model_py_next_to_an_onnx_file_is_the_model(node, tmp_path):
+    folder = write(tmp_path / "both", {"model.onnx": ECHO, "model.py": CODE.split("\n", 1)[1]})
+    assert "no `sample`" in refusal(node, "model", "push", "both", folder)
+    write(folder, {"model.py": CODE})
+    accepted(node, "both", folder)
+    assert answer(node, "both", {"x": 250}) == [2.5]
+    (tmp_path / "rows.csv").write_text("x\n250\n")
+    node.run("model", "pull", "both", "--to", tmp_path / "pulled.tar")
+    for model in (folder, tmp_path / "pulled.tar"):
+        assert "2.5" in node.run("run", model, "--from", tmp_path / "rows.csv", "--to", "-")
