@@ -464,7 +464,7 @@ fn assemble_reports(
     reports.add_section(move |report| {
         if let Some(own) = report_board.view().node(this_node) {
             report.fallbacks = own.fallbacks_to_wire();
-            report.faults = own.faults_to_wire();
+            report.faults = own.faults_to_wire(this_node);
         }
     });
     Ok(reports)

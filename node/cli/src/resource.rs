@@ -1,9 +1,11 @@
 //! Lists, watches and deletes resources of all kinds. A resource is a document that the cluster stores, such as an
 //! alert or a job.
 
+use std::time::Duration;
+
 use clap::Args;
 use serde_json::{Value, json};
-use starling_api::client::connection::{Channel, connect, new_request_id};
+use starling_api::client::connection::{Channel, admin, connect, new_request_id};
 use starling_connectors::contacts::last_delivery::state_text;
 use starling_domain::model_settings::kind_label;
 use starling_proto::admin::resources_client::ResourcesClient;
@@ -11,13 +13,15 @@ use starling_proto::admin::{
     DeleteResourceRequest, GetResourceRequest, ListResourcesRequest, Resource, ResourceDetail,
     WatchResourcesRequest,
 };
-use starling_resources::KindInfo;
+use starling_resources::model_env::Env;
 use starling_resources::stored_form::to_manifest;
+use starling_resources::{Kind, KindInfo};
 
 use super::CliError;
 use super::output::{self, OutputFormat};
 use crate::arguments::listing::{self, Listing};
 use crate::commands::models::model;
+use crate::wait_ready::wait_for_env;
 
 const COLUMNS: &[&str] = &["name", "is", "state", "since"];
 /// Index of the column with a summary of the document.
@@ -45,13 +49,16 @@ pub async fn resources(server: &str) -> Result<ResourcesClient<Channel>, CliErro
     Ok(ResourcesClient::new(connect(server).await?).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
+/// How long the nodes may take to load a model without its `env`.
+const ENV_WAIT: Duration = Duration::from_mins(10);
+
 pub async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {
     let DeleteArgs { kind, name, dry_run } = args;
     let Listing::Resources(kind) = kind else { return model::delete_model(server, name, dry_run).await };
     let what = format!("{} {name}", kind_label(kind.name));
     let request = DeleteResourceRequest {
         kind: kind.name.to_owned(),
-        name,
+        name: name.clone(),
         dry_run,
         request_id: new_request_id(),
         uid: 0,
@@ -60,7 +67,11 @@ pub async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {
     if !notice.is_empty() {
         output::note(&format!("warning: {notice}"));
     }
-    output::print_done(&format!("{what}: {}", if dry_run { "would be deleted" } else { "deleted" }))
+    output::print_done(&format!("{what}: {}", if dry_run { "would be deleted" } else { "deleted" }))?;
+    if kind.name == Env::NAME && !dry_run {
+        wait_for_env(&mut admin(server).await?, &name, ENV_WAIT).await?;
+    }
+    Ok(())
 }
 
 /// Lists one resource, or all of a kind.

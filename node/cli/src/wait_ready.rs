@@ -1,4 +1,4 @@
-//! Waits until a version may get traffic.
+//! Waits until a version may get traffic, or has a changed `env`.
 
 use std::time::{Duration, Instant};
 
@@ -75,6 +75,37 @@ async fn poll(
             )));
         }
 
+        tokio::time::sleep(backoff.next_wait()).await;
+    }
+}
+
+/// Waits until every loaded version of the model runs with its current `env`. Fails if one with traffic cannot.
+pub async fn wait_for_env(
+    client: &mut AdminClient<Channel>,
+    model: &str,
+    timeout: Duration,
+) -> Result<(), CliError> {
+    let deadline = Instant::now() + timeout;
+    let mut backoff = Backoff::new(POLL_PAUSE_MIN, POLL_PAUSE_MAX);
+    loop {
+        let request = ListRequest { model: model.to_owned(), ..Default::default() };
+        let versions = match client.list_versions(request).await {
+            Err(status) if status.code() == tonic::Code::NotFound => return Ok(()),
+            listed => listed?.into_inner().versions,
+        };
+        let earlier =
+            versions.iter().flat_map(|version| version.earlier_env_on.iter().map(move |on| (version, on)));
+        let Some((version, on)) = earlier.max_by_key(|(_, on)| !on.reason.is_empty()) else { return Ok(()) };
+        let what = format!("{model} {} keeps its earlier `env` on node {}", version.label, on.node_id);
+        if !on.reason.is_empty() {
+            return Err(CliError::No(format!("{what}: {}", on.reason)));
+        }
+        if Instant::now() >= deadline {
+            return Err(CliError::TimedOut(format!(
+                "{what}, which still loads it after {} s",
+                timeout.as_secs()
+            )));
+        }
         tokio::time::sleep(backoff.next_wait()).await;
     }
 }

@@ -4,7 +4,9 @@ import json
 import os
 import sys
 import tempfile
+import threading
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
@@ -43,6 +45,14 @@ model = DecisionTreeRegressor().fit(sample, sample["x"])
 
 def predict(rows):
     return pd.DataFrame({"score": model.predict(rows) * factor})
+"""
+BUSY = """
+import os
+factor = float(os.environ["FACTOR"])
+sample = {"x": [1.0]}
+
+def predict(rows):
+    return {"score": rows["x"] * factor}
 """
 KEY_LENGTHS = len(FILE_SECRET) + len(NODE_SECRET)
 
@@ -97,9 +107,8 @@ class ModelEnv(unittest.TestCase):
         mae = rf"(?m)^mae +{KEY_LENGTHS + 10}\b.* {KEY_LENGTHS + 10}\b"
         self.assertRegex(node.run("quality", "keyed", "v1", "v2"), mae)
 
-        changed = node.apply("Env", "keyed", env | {"FACTOR": "5"})
-        self.assertIn("keep their variables", changed.stdout + changed.stderr)
-        self.assertEqual(score("keyed"), 2 + KEY_LENGTHS)
+        node.apply("Env", "keyed", env | {"FACTOR": "5"})
+        self.assertEqual(score("keyed"), 5 + KEY_LENGTHS)
         node.end()
         node.start_again()
         second = Node("--join", node.peer)
@@ -138,6 +147,45 @@ class ModelEnv(unittest.TestCase):
         for factor in (3, 7):
             node.apply("Model", f"times-{factor}", {"versions": versions, "env": {"FACTOR": str(factor)}})
             self.assertEqual(score(f"times-{factor}"), factor)
+        node.apply("Env", "times-3", {"FACTOR": "4"})
+        self.assertEqual(score("times-3"), 4)
+
+    def test_a_change_under_load_fails_no_request_and_a_broken_one_leaves_the_old_processes(self):
+        nodes = [Node()]
+        nodes += [Node("--join", nodes[0].peer) for _ in range(2)]
+        for one in nodes:
+            self.addCleanup(one.stop)
+        first, is_done = nodes[0], threading.Event()
+        versions = {"v1": {"artifact": project("busy", BUSY)}}
+        first.apply("Model", "busy", {"versions": versions, "placement": {"replicas": 3}, "env": {"FACTOR": "2"}})
+        loaded = lambda: json.loads(first.run("get", "versions", "busy", "-o", "json"))[0]["loaded_on"]
+        eventually("all nodes have it", lambda: len(loaded()) == 3)
+
+        def statuses(on):
+            seen = set()
+            while not is_done.is_set():
+                seen.add(on.post("/v1/models/busy:predict", {"x": 1})[0])
+            return seen
+
+        def scores():
+            return [score("busy", one) for one in nodes]
+
+        with ThreadPoolExecutor() as pool:
+            callers = [pool.submit(statuses, one) for one in nodes * 2]
+            try:
+                first.apply("Model", "busy", {"env": {"FACTOR": "5"}})
+                self.assertEqual(scores(), [5] * 3)
+                with self.assertRaisesRegex(AssertionError, r"(?s)keeps its earlier `env` on node.*ValueError"):
+                    first.apply("Model", "busy", {"env": {"FACTOR": "five"}})
+                self.assertIn('"5"', first.run("get", "env", "busy", "-o", "json"))
+                self.assertIn("KeyError", first.attempt("delete", "env", "busy").stderr)
+                eventually("status names it", lambda: "with an earlier `env`" in first.attempt("status").stdout)
+                self.assertEqual(scores(), [5] * 3)
+                first.apply("Env", "busy", {"FACTOR": "7"})
+                self.assertEqual(scores(), [7] * 3)
+            finally:
+                is_done.set()
+        self.assertEqual([caller.result() for caller in callers], [{200}] * 6)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,6 @@ use starling_monitoring::inference_log::Capture;
 use starling_monitoring::inference_log::names::BUILT_IN_TABLES;
 use starling_resources::Kind;
 use starling_resources::document::spec;
-use starling_resources::model_env::Env;
 use starling_resources::pass_through::PassThrough;
 
 use crate::teams::Team;
@@ -32,7 +31,6 @@ pub fn on_apply(key: &ResourceKey, document: &str, state: &State) -> Option<Stri
             Some(format!("model {name}: {clash}"))
         }
         Team::NAME => Some(format!("team {name}: {}", spec::<Team>(document)?.places_warning(name, state)?)),
-        Env::NAME => loaded_versions_keep_env(name, state),
         Capture::NAME if BUILT_IN_TABLES.contains(&name) => Some(format!(
             "model {name} has the name of a built-in SQL table; in a query, \"{name}\" in double quotes is the inference log of the model, and {name} without quotes is the built-in table"
         )),
@@ -45,9 +43,6 @@ pub fn on_apply(key: &ResourceKey, document: &str, state: &State) -> Option<Stri
 
 /// The warning about a resource that is deleted while others still refer to it.
 pub fn on_delete(key: &ResourceKey, state: &State) -> Option<String> {
-    if key.kind.as_str() == Env::NAME {
-        return loaded_versions_keep_env(key.name.as_str(), state);
-    }
     if key.kind.as_str() == Remote::NAME {
         let name = key.name.as_str();
         let version =
@@ -81,11 +76,5 @@ pub fn on_delete(key: &ResourceKey, state: &State) -> Option<String> {
             "contact {contact} is still named by {}; these notifications will not be delivered",
             alerts::short_list(&users)
         )
-    })
-}
-
-fn loaded_versions_keep_env(model: &str, state: &State) -> Option<String> {
-    state.models.get(model).map(|_| {
-        format!("the running versions of {model} keep their variables until a node restarts or loads them again; new versions get the change")
     })
 }

@@ -24,24 +24,7 @@ pub(super) async fn load(
     settings: VersionSettings,
     timeout: Duration,
 ) -> Result<Arc<LoadedVersion>, LoadFailure> {
-    let version = &order.version;
-    let path = fetch_and_unpack(artifacts, &order, timeout).await?;
-    let is_remote = tokio::fs::try_exists(path.join(REMOTE_FILE)).await.unwrap_or(false);
-    let settings =
-        if is_remote { with_node_defaults(version.settings, REMOTE_RUN_TIME_MAX) } else { settings };
-    let signature = Arc::new(version.signature.clone());
-    let is_awaited = order.urgency == Urgency::Requested;
-    let request = LoadRequest {
-        key: order.key,
-        file: path,
-        signature,
-        settings,
-        packages: version.packages.clone(),
-        may_fall_back: order.may_fall_back,
-        env: order.env,
-        is_awaited,
-    };
-
+    let request = request(artifacts, order, settings, timeout).await?;
     match tokio::time::timeout(timeout, host.load_as(request)).await {
         // A remote version is not probed, because it must load even while its service is down.
         Ok(Ok(loaded)) if loaded.is_remote() => Ok(loaded),
@@ -63,6 +46,43 @@ pub(super) async fn load(
             "it was not loaded within {timeout:?} (config key `load_timeout`)"
         ))),
     }
+}
+
+/// Loads a second copy of a loaded version, with the order's `env`. The host then has that copy in place of the first.
+pub(super) async fn load_copy(
+    artifacts: ArtifactStore,
+    host: VersionHost,
+    order: LoadOrder,
+    settings: VersionSettings,
+    timeout: Duration,
+) -> Result<Arc<LoadedVersion>, LoadFailure> {
+    let request = request(artifacts, order, settings, timeout).await?;
+    host.load_as(request).await.map_err(|error| transient_failure(error.to_string()))
+}
+
+async fn request(
+    artifacts: ArtifactStore,
+    order: LoadOrder,
+    settings: VersionSettings,
+    timeout: Duration,
+) -> Result<LoadRequest, LoadFailure> {
+    let version = &order.version;
+    let path = fetch_and_unpack(artifacts, &order, timeout).await?;
+    let is_remote = tokio::fs::try_exists(path.join(REMOTE_FILE)).await.unwrap_or(false);
+    Ok(LoadRequest {
+        key: order.key,
+        file: path,
+        signature: Arc::new(version.signature.clone()),
+        settings: if is_remote {
+            with_node_defaults(version.settings, REMOTE_RUN_TIME_MAX)
+        } else {
+            settings
+        },
+        packages: version.packages.clone(),
+        may_fall_back: order.may_fall_back,
+        env: order.env,
+        is_awaited: order.urgency == Urgency::Requested,
+    })
 }
 
 /// Runs the steps of a load that need none of the version's memory: fetches its files, and installs its packages.

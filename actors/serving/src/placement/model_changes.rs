@@ -6,6 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 use starling_domain::{ModelName, State};
 
 use super::readiness_view::ReadinessView;
+use crate::request_schema::declared::ENV_KIND;
 
 /// The last state that the owner has seen. The default is empty, so all models count as changed.
 #[derive(Debug, Default)]
@@ -28,10 +29,21 @@ impl ModelChanges {
                 self.names.insert(model.id, name.clone());
             }
         }
+        if !state.resources.is_same(&self.state.resources) {
+            changed.extend(
+                envs(state).symmetric_difference(&envs(&self.state)).filter_map(|it| it.0.parse().ok()),
+            );
+        }
         let reported = view.changed_since(&self.view);
         changed.extend(reported.iter().filter_map(|version| self.names.get(&version.model_id)).cloned());
         self.state.clone_from(state);
         self.view.clone_from(view);
         changed
     }
+}
+
+/// The `Env` documents, each with the name of its model.
+fn envs(state: &State) -> BTreeSet<(&str, &str)> {
+    let documents = ENV_KIND.parse().ok().into_iter().flat_map(|kind| state.resources.for_kind(&kind));
+    documents.map(|it| (it.key.name.as_str(), &*it.document)).collect()
 }

@@ -8,6 +8,7 @@
 //! [`placement_plan`]: super::placement_plan
 
 mod entry;
+mod env_changes;
 mod making_room;
 mod measuring;
 mod spare_memory;
@@ -25,6 +26,7 @@ use tokio::task::{Id as TaskId, JoinError, JoinSet};
 use tokio::time::Instant;
 
 use self::entry::{Demand, Entry, Phase, Recent};
+use self::env_changes::Replacement;
 use self::making_room::{Admission, demand};
 use self::measuring::MemorySampler;
 use super::load::{load, prepare, with_node_defaults};
@@ -151,6 +153,7 @@ enum Done {
     Unload,
     /// An eviction in favor of another version.
     Displacement,
+    Replacement(Box<Replacement>),
 }
 
 /// State of all versions and of their running tasks.
@@ -165,6 +168,8 @@ struct Work {
     tickets_given: u64,
     failed_attempts: u64,
     loads_running: usize,
+    /// The number of second copies that are loading with a changed `env`.
+    replacements_running: usize,
     /// The version that is being loaded beyond the memory budget.
     over_budget_load: Option<VersionId>,
     memory: MemoryUse,
@@ -366,7 +371,8 @@ impl PlacementFollower {
         };
         self.apply_plan(work, input, &mut model, plan(input, name, &local), now);
 
-        for (id, entry) in &model.entries {
+        for (id, entry) in &mut model.entries {
+            due.extend(self.follow_env(work, input, *id, entry, now));
             entry.add_to(&mut work.report, *id);
             // If the model has no idle time, requests know that an evicted version can be reloaded on demand only
             // because the report lists it as `displaced`.
@@ -569,6 +575,9 @@ impl PlacementFollower {
 
         let Some((name, id)) = work.task_versions.remove(&task_id) else { return };
 
+        if let Done::Replacement(replacement) = done {
+            return self.finish_replacement(work, name, id, *replacement);
+        }
         if work.over_budget_load.take_if(|loading| *loading == id).is_some() {
             self.over_budget.delete();
         }
@@ -608,6 +617,7 @@ impl PlacementFollower {
                     retry_in = ?wait, "version could not be loaded"
                 );
             }
+            Done::Replacement(_) => {}
             Done::Prepared => entry.succeed(Phase::Displaced),
             Done::Displacement => {
                 entry.phase = Phase::Displaced;

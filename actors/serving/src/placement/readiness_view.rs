@@ -10,7 +10,7 @@ use imbl::{OrdMap, OrdSet};
 use starling_domain::changes::differences;
 use starling_domain::models::OutputClasses;
 use starling_domain::{ArtifactDigest, NodeId, Phase, State};
-use starling_engine::Notes;
+use starling_engine::{ModelEnv, Notes};
 use tokio_util::sync::CancellationToken;
 
 use crate::routing::routing_table::{RoutedVersion, VersionId};
@@ -34,6 +34,20 @@ impl LoadFailure {
     }
 }
 
+/// The last `env` with which a node has tried to load a Python version.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EnvReport {
+    pub hash: String,
+    /// Why the version still has an earlier one. Empty if the load has succeeded.
+    pub failure: String,
+}
+
+impl EnvReport {
+    pub(super) fn new(env: &ModelEnv, failure: &str) -> Self {
+        Self { hash: env.hash(), failure: failure.to_owned() }
+    }
+}
+
 /// Report of one node about its versions. Clones share their data. The node's load is kept separately, in
 /// [`NodeLoad`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -48,6 +62,7 @@ pub struct NodeReadiness {
     pub packages: OrdMap<VersionId, String>,
     /// Loaded versions with notes of their load. The report of a peer has its faults among the warnings.
     pub notes: OrdMap<VersionId, Notes>,
+    pub envs: OrdMap<VersionId, EnvReport>,
     /// Loaded classifiers that name their classes.
     pub classes: OrdMap<VersionId, Arc<[OutputClasses]>>,
     /// Loaded remote versions, each with the name of its service.
@@ -132,6 +147,7 @@ impl NodeReadiness {
         changed.extend(differences(&older.engines, &self.engines).map(|(id, _)| *id));
         changed.extend(differences(&older.packages, &self.packages).map(|(id, _)| *id));
         changed.extend(differences(&older.notes, &self.notes).map(|(id, _)| *id));
+        changed.extend(differences(&older.envs, &self.envs).map(|(id, _)| *id));
         changed.extend(differences(&older.remotes, &self.remotes).map(|(id, _)| *id));
         changed.extend(differences(&older.failed, &self.failed).map(|(id, _)| *id));
         let usage_changes = older.in_use.diff(&self.in_use).chain(older.awaited.diff(&self.awaited));
@@ -155,6 +171,7 @@ impl NodeReadiness {
         self.engines.remove(&id);
         self.packages.remove(&id);
         self.notes.remove(&id);
+        self.envs.remove(&id);
         self.classes.remove(&id);
         self.remotes.remove(&id);
         self.failed.remove(&id);
@@ -338,6 +355,22 @@ impl ReadinessView {
     /// The packages of a Python model. There are several lists if the nodes differ.
     pub fn packages(&self, version: VersionId) -> BTreeSet<&String> {
         self.by_node.values().filter_map(|known| known.readiness.packages.get(&version)).collect()
+    }
+
+    /// The nodes on which the version runs with another `env` than this one. A reason is empty while they load it.
+    pub fn with_earlier_env(&self, version: VersionId, env: &ModelEnv) -> Vec<(NodeId, String)> {
+        let hash = env.hash();
+        let reports = self
+            .by_node
+            .iter()
+            .filter_map(|(node, known)| Some((*node, known.readiness.envs.get(&version)?)));
+        let earlier = |(node, report): (NodeId, &EnvReport)| {
+            if report.hash != hash {
+                return Some((node, String::new()));
+            }
+            (!report.failure.is_empty()).then(|| (node, report.failure.clone()))
+        };
+        reports.filter_map(earlier).collect()
     }
 
     /// The notes of each node about a version. Nodes may have different packages.

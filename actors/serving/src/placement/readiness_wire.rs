@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use starling_domain::Ordinal;
+use starling_domain::{NodeId, Ordinal};
 use starling_engine::Notes;
 use starling_engine::outputs::output_classes;
 use starling_proto::peer::Readiness;
 use starling_proto::peer::node_report::VersionFault;
 use starling_proto::peer::readiness::{FailedVersion, LoadedVersion, VersionId as WireId};
 
-use super::readiness_view::{LoadFailure, NodeReadiness};
+use super::readiness_view::{EnvReport, LoadFailure, NodeReadiness};
 use crate::routing::routing_table::VersionId;
 
 /// Maximum number of faults in one report to the leader.
@@ -53,6 +53,8 @@ impl NodeReadiness {
                     warnings: notes.warnings().cloned().collect(),
                     speed: notes.speed,
                     details: notes.details,
+                    env_hash: self.envs.get(&id).map(|env| env.hash.clone()).unwrap_or_default(),
+                    env_failure: self.envs.get(&id).map(|env| env.failure.clone()).unwrap_or_default(),
                 });
             }
 
@@ -79,15 +81,24 @@ impl NodeReadiness {
         fallen.map(|id| WireId { model_id: id.model_id, ordinal: id.ordinal.get() }).collect()
     }
 
-    pub(crate) fn faults_to_wire(&self) -> Vec<VersionFault> {
-        let faults =
-            self.notes.iter().flat_map(|(id, notes)| notes.faults.iter().map(move |fault| (id, fault)));
-        let to_wire = |(id, fault): (&VersionId, &String)| VersionFault {
+    pub(crate) fn faults_to_wire(&self, this_node: NodeId) -> Vec<VersionFault> {
+        let of_loads =
+            self.notes.iter().flat_map(|(id, notes)| notes.faults.iter().map(move |it| (id, it.clone())));
+        let of_envs = self.envs.iter().filter(|(_, env)| !env.failure.is_empty()).map(|(id, env)| {
+            (
+                id,
+                format!(
+                    "node {this_node} runs it with an earlier `env`; correct the new one, with which {}",
+                    env.failure
+                ),
+            )
+        });
+        let to_wire = |(id, text): (&VersionId, String)| VersionFault {
             model_id: id.model_id,
             ordinal: id.ordinal.get(),
-            text: fault.clone(),
+            text,
         };
-        faults.take(REPORTED_FAULTS_MAX).map(to_wire).collect()
+        of_envs.chain(of_loads).take(REPORTED_FAULTS_MAX).map(to_wire).collect()
     }
 
     /// Updates the report with the next message of its stream.
@@ -112,6 +123,8 @@ impl NodeReadiness {
             self.engines.extend((!version.engine.is_empty()).then(|| (id, version.engine.clone())));
             self.remotes.extend((!version.remote.is_empty()).then(|| (id, version.remote.clone())));
             self.packages.extend((!version.packages.is_empty()).then(|| (id, version.packages.clone())));
+            let env = EnvReport { hash: version.env_hash.clone(), failure: version.env_failure.clone() };
+            self.envs.extend((!env.hash.is_empty()).then_some((id, env)));
             let notes = Notes {
                 faults: Vec::new(),
                 speed: version.speed.clone(),

@@ -255,6 +255,16 @@ impl LoadedVersion {
         self.version.plan.packages.as_deref()
     }
 
+    /// `None` if no variable can reach the model.
+    pub(crate) fn env(&self) -> Option<&ModelEnv> {
+        self.version.plan.env.as_ref()
+    }
+
+    /// Frees a copy that another has replaced, once `delay` has passed and its requests are answered.
+    pub(crate) fn retire_after(&self, delay: Duration) {
+        self.actor.send_after(delay, || VersionMessage::Drain(None));
+    }
+
     pub(crate) fn notes(&self) -> &Notes {
         &self.version.plan.notes
     }

@@ -11,7 +11,6 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use starling_domain::Signature;
 use starling_domain::models::{DeviceKind, OutputClasses, VersionSettings};
-use starling_engine::Notes;
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::{self, Device};
 use starling_engine::error::{DeclinedStatus, RunFault};
@@ -27,6 +26,7 @@ use starling_engine::tensor::respond::{keep_lists, note_binary_inputs, note_mlfl
 use starling_engine::tensor::{absent_keys, feast_times, resolved_cells};
 use starling_engine::version_key::VersionKey;
 use starling_engine::{EngineContext, ExceptionLog, InferError, LoadError};
+use starling_engine::{ModelEnv, Notes};
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_proto::peer::RunNotes;
 
@@ -86,6 +86,8 @@ pub(crate) struct VersionPlan {
     /// Set by the actor of the version if a Python model or its compiled form gives the outputs. Its class
     /// probabilities are then marked, so that Kafka streams still write them as one list.
     pub keeps_lists: bool,
+    /// The variables with which Python has loaded the model. `None` if its files need no Python.
+    pub env: Option<ModelEnv>,
     /// The notes of the first session.
     pub notes: Notes,
     /// The packages that the first session of a Python model has loaded.

@@ -166,19 +166,23 @@ impl Actor for InferenceSupervisor {
 impl SupervisorState {
     async fn load(&mut self, myself: &ActorRef<SupervisorMessage>, request: LoadRequest, reply: LoadReply) {
         let table = self.table.load();
-        if let Some(loaded) = table.get(&request.key).filter(|loaded| loaded.failure().is_none()) {
+        let working = table.get(&request.key).filter(|loaded| loaded.failure().is_none());
+        if let Some(loaded) = working.filter(|loaded| loaded.env().is_none_or(|env| *env == request.env)) {
             let _ = reply.send(Ok(Arc::clone(loaded)));
             return;
         }
 
+        let is_replacement = working.is_some();
         drop(table);
         if let Some((_, waiting)) = self.loading.get_mut(&request.key) {
             waiting.push(reply);
             return;
         }
 
-        // A failed version is removed before the new attempt.
-        self.remove_and_drain(&request.key, None);
+        // A failed version is removed before the new attempt. One with another `env` serves until the caller retires it.
+        if !is_replacement {
+            self.remove_and_drain(&request.key, None);
+        }
 
         let LoadRequest { key, file, signature, settings, packages, may_fall_back, env, is_awaited } =
             request;
@@ -196,7 +200,8 @@ impl SupervisorState {
             runtime: runtime
                 .with_registered(Arc::clone(&signature))
                 .with_packages(packages.as_deref(), !may_fall_back)
-                .with_env(env),
+                .with_env(env.clone()),
+            env: Some(env),
             file,
             kind: ModelKind::Onnx,
             prefers_cpu: false,
@@ -250,6 +255,7 @@ impl SupervisorState {
     }
 
     fn unload(&mut self, key: &VersionKey, reply: RpcReplyPort<()>) {
+        let mut reply = Some(reply);
         if let Some((actor_id, waiting)) = self.loading.remove(key) {
             for waiting in waiting {
                 let _ = waiting.send(Err(InferError::Unavailable(format!(
@@ -258,11 +264,16 @@ impl SupervisorState {
                 ))));
             }
             if let Some((_, actor)) = self.versions.get(&actor_id) {
-                let _ = actor.cast(VersionMessage::Drain(Some(reply)));
+                let _ = actor.cast(VersionMessage::Drain(reply.take()));
             }
-            return;
         }
-        self.remove_and_drain(key, Some(reply));
+        self.remove_and_drain(key, reply);
+        // A copy that was replaced may not have been retired yet.
+        if self.actors.get(key).is_some_and(|count| *count > 1) {
+            for (_, actor) in self.versions.values().filter(|(other, _)| other == key) {
+                let _ = actor.cast(VersionMessage::Drain(None));
+            }
+        }
     }
 
     fn give_back_memory_soon(&mut self, myself: &ActorRef<SupervisorMessage>) {

@@ -156,6 +156,7 @@ impl VersionState {
 
         let (mut plan, metrics) = *planned;
         plan.kind = kind_of(plan.runtime.clone(), plan.file.clone()).await;
+        plan.env.take_if(|_| !plan.kind.needs_python());
         let file = plan.file.clone();
         let runtime = plan.runtime.clone();
         let read = move || GpuOptions::read(&file).map(|options| (options, runtime.prefers_cpu(&file)));

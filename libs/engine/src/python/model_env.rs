@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 use starling_reason::Reason;
 
 use crate::secrets;
@@ -21,6 +22,12 @@ enum EnvValue {
 }
 
 impl ModelEnv {
+    /// Identifies the document, and depends on no secret's value.
+    pub fn hash(&self) -> String {
+        let digest = Sha256::digest(serde_json::to_vec(self).unwrap_or_default());
+        digest[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
     /// Returns the variables with their current values. Blocking.
     pub(super) fn read(&self) -> Result<BTreeMap<String, String>, Reason> {
         let mut variables = BTreeMap::new();

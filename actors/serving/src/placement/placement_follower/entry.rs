@@ -11,10 +11,11 @@ use starling_engine::outputs::output_classes;
 use starling_timing::Backoff;
 use tokio::time::Instant;
 
+use super::env_changes::EnvChange;
 use super::{POLL_INTERVAL, Ticket};
 use crate::placement::placement_plan::{LoadOrder, LocalPhase};
 use crate::placement::rank::MemoryPriority;
-use crate::placement::readiness_view::{LoadFailure, NodeReadiness};
+use crate::placement::readiness_view::{EnvReport, LoadFailure, NodeReadiness};
 use crate::routing::routing_table::VersionId;
 use crate::versions::host::LoadedVersion;
 
@@ -55,6 +56,7 @@ pub(super) enum Recent {
 pub(super) struct Entry {
     pub(super) key: VersionKey,
     pub(super) phase: Phase,
+    pub(super) env_change: EnvChange,
     backoff: Backoff,
     /// The number of refused loads since the last success.
     pub(super) refusals: u32,
@@ -96,6 +98,7 @@ impl Entry {
         Self {
             key: order.key.clone(),
             phase: Phase::Loading,
+            env_change: EnvChange::None,
             backoff: Backoff::new(RETRY_WAIT_MIN, RETRY_WAIT_MAX),
             refusals: 0,
             file_bytes: order.version.size_bytes,
@@ -210,6 +213,10 @@ impl Entry {
                     report.packages.extend(version.packages().map(|text| (id, text.to_owned())));
                     report.remotes.extend(version.remote_service().map(|name| (id, name.to_owned())));
                     report.engines.extend(version.engine_note().map(|text| (id, text.to_owned())));
+                    report.envs.extend(version.env().map(|env| match &self.env_change {
+                        EnvChange::Failed { env, reason, .. } => (id, EnvReport::new(env, reason)),
+                        EnvChange::None | EnvChange::Loading => (id, EnvReport::new(env, "")),
+                    }));
                     report.notes.extend(
                         (*version.notes() != Notes::default()).then(|| (id, version.notes().clone())),
                     );

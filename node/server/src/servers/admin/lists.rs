@@ -26,6 +26,8 @@ use starling_resources::signals::ClusterView;
 use starling_resources::signals::usage::ClusterUsage;
 use starling_serving::placement::absence::{Absence, absences};
 use starling_serving::placement::availability::PlacementView;
+use starling_serving::placement::placement_plan::has_traffic;
+use starling_serving::request_schema::declared;
 use starling_serving::routing::routing_table::VersionId;
 use tonic::Status;
 
@@ -290,11 +292,23 @@ fn versions_wire(
     model: &Model,
     mut absences: BTreeMap<Ordinal, Vec<Absence>>,
 ) -> Vec<VersionWire> {
+    let state = running.consensus.applied().state;
+    let env = declared::env(&state, model.name.as_str());
+    let view = running.inference.readiness_view();
     let versions = model.versions.values().map(|version| {
+        let mut earlier =
+            view.with_earlier_env(VersionId { model_id: model.id, ordinal: version.ordinal }, &env);
+        earlier.retain(|(_, reason)| reason.is_empty() || has_traffic(&state, model, version.ordinal));
+        let earlier =
+            earlier.into_iter().map(|(node, reason)| VersionAbsence { node_id: node.get(), reason });
         let missing_on = absences.remove(&version.ordinal).unwrap_or_default().into_iter();
         let missing_on =
             missing_on.map(|Absence { node_id, reason }| VersionAbsence { node_id: node_id.get(), reason });
-        VersionWire { missing_on: missing_on.collect(), ..version_wire(running, model, version) }
+        VersionWire {
+            missing_on: missing_on.collect(),
+            earlier_env_on: earlier.collect(),
+            ..version_wire(running, model, version)
+        }
     });
     versions.collect()
 }
@@ -338,6 +352,7 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         outputs: version.signature.outputs.iter().map(tensor_wire).collect(),
         loaded_on: loaded_on.into_iter().map(|node_id| node_id.get()).collect(),
         missing_on: Vec::new(),
+        earlier_env_on: Vec::new(),
         usage: Vec::new(),
         idle: running.inference.is_idle(model.name.as_str(), version.ordinal.get()),
         classes: output_classes::to_wire(&classes),

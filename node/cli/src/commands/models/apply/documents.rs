@@ -7,7 +7,6 @@ use similar::TextDiff;
 use starling_api::client::connection::{Channel, new_request_id};
 use starling_proto::admin::resources_client::ResourcesClient;
 use starling_proto::admin::{PutResourceRequest, Resource};
-use starling_resources::model_env::Env;
 use starling_resources::{Document, Kind, stored_form};
 use tonic::Status;
 
@@ -101,18 +100,11 @@ async fn put(
         dry_run,
         request_id: new_request_id(),
     };
-    let response =
-        client.put_resource(request).await.map_err(|status| CliError::from(named(&what, &status)))?;
-
-    // The notice of an `Env` is about this change. Those of other kinds are fetched after all documents are written.
-    let notice = match response.into_inner().notice {
-        notice if document.key.kind.as_str() == Env::NAME && !notice.is_empty() => format!("; {notice}"),
-        _ => String::new(),
-    };
+    client.put_resource(request).await.map_err(|status| CliError::from(named(&what, &status)))?;
     Ok(match (dry_run, known) {
         (true, known) => format!("{what}:\n{}", difference(known, document).trim_end()),
-        (false, None) => format!("{what}: created{notice}"),
-        (false, Some(_)) => format!("{what}: changed{notice}"),
+        (false, None) => format!("{what}: created"),
+        (false, Some(_)) => format!("{what}: changed"),
     })
 }
 

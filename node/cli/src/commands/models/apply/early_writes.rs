@@ -2,6 +2,7 @@
 //! before the pushes, and they affect the responses that callers get.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use starling_api::client::connection::{admin, new_request_id};
 use starling_connectors::remotes::Remote;
@@ -16,6 +17,7 @@ use starling_resources::{Document, Kind};
 
 use super::{PlannedModel, current_model, documents};
 use crate::resource::resources;
+use crate::wait_ready::wait_for_env;
 use crate::{CliError, output};
 
 /// The cluster's documents before the first write, by name.
@@ -75,28 +77,62 @@ impl EarlierDocuments {
             [(Envelope::NAME, &self.envelopes), (Env::NAME, &self.envs), (MlServer::NAME, &self.mlservers)]
                 .map(|(kind, earlier)| (kind, manifest.name.clone(), earlier));
         for (kind, name, earlier) in remotes.chain(of_model) {
-            let written =
-                declared.iter().find(|it| it.key.kind.as_str() == kind && it.key.name.as_str() == name);
-            match (written, earlier.get(&name)) {
-                (Some(written), Some(text)) if *written.text != **text => {
-                    let value =
-                        serde_json::from_str(text).map_err(|error| CliError::Local(error.to_string()))?;
-                    let document =
-                        Document::read(value, KINDS).map_err(|error| CliError::Local(error.to_string()))?;
-                    documents::apply_quietly(server, &[document]).await?;
-                }
-                (Some(_), None) => {
-                    let kind = kind.to_owned();
-                    let name = name.clone();
-                    let request_id = new_request_id();
-                    let request = DeleteResourceRequest { kind, name, request_id, ..Default::default() };
-                    resources(server).await?.delete_resource(request).await?;
-                }
-                _ => continue,
-            }
-
-            output::print_done(&format!("{} {name}: taken back", kind_label(kind)))?;
+            take_back(server, declared, kind, &name, earlier).await?;
         }
         Ok(())
     }
+
+    /// Waits until the versions have each `env` that was written. One that they cannot load is taken back, because the
+    /// model would not survive a restart.
+    pub(super) async fn wait_for_envs(
+        &self,
+        server: &str,
+        declared: &[Document],
+        plans: &[PlannedModel],
+        timeout: Duration,
+    ) -> Result<(), CliError> {
+        let mut client = admin(server).await?;
+        for name in
+            declared.iter().filter(|it| it.key.kind.as_str() == Env::NAME).map(|it| it.key.name.as_str())
+        {
+            let waited = wait_for_env(&mut client, name, timeout).await;
+            if let Err(CliError::No(_)) = waited {
+                match plans.iter().find(|(manifest, ..)| manifest.name == name) {
+                    Some(planned) => self.restore_model(server, declared, planned).await?,
+                    None => take_back(server, declared, Env::NAME, name, &self.envs).await?,
+                }
+            }
+            waited?;
+        }
+        Ok(())
+    }
+}
+
+/// Restores the `earlier` document, if the manifests have changed it.
+async fn take_back(
+    server: &str,
+    declared: &[Document],
+    kind: &str,
+    name: &str,
+    earlier: &BTreeMap<String, String>,
+) -> Result<(), CliError> {
+    let written = declared.iter().find(|it| it.key.kind.as_str() == kind && it.key.name.as_str() == name);
+    match (written, earlier.get(name)) {
+        (Some(written), Some(text)) if *written.text != **text => {
+            let value = serde_json::from_str(text).map_err(|error| CliError::Local(error.to_string()))?;
+            let document =
+                Document::read(value, KINDS).map_err(|error| CliError::Local(error.to_string()))?;
+            documents::apply_quietly(server, &[document]).await?;
+        }
+        (Some(_), None) => {
+            let kind = kind.to_owned();
+            let name = name.to_owned();
+            let request_id = new_request_id();
+            let request = DeleteResourceRequest { kind, name, request_id, ..Default::default() };
+            resources(server).await?.delete_resource(request).await?;
+        }
+        _ => return Ok(()),
+    }
+
+    output::print_done(&format!("{} {name}: taken back", kind_label(kind)))
 }

@@ -266,6 +266,7 @@ async fn apply(
     }
 
     drop(fetched_files);
+    earlier.wait_for_envs(server, &declared, &plans, args.timeout).await?;
     quality::show_meanings(server, &declared).await;
     lookups::warn(&mut client, &declared).await;
     captured_names::warn(&mut client, &declared).await?;
