@@ -356,16 +356,11 @@ class Client(unittest.TestCase):
         self.assertEqual(cluster.predict("lenient", {"plan": "new"}).output.tolist(), [False])
 
     @pytest.mark.long
-    def test_answers_in_another_order_get_a_warning_and_rounded_ones_an_error(self):
+    def test_answers_in_another_order_are_put_back_and_rounded_ones_get_an_error(self):
         rows = pd.DataFrame({"a": [0, 1]})
-        for name, code, is_warned in [
-            ("sorts", "rows.sort_values('a').a", True),
-            ("looks-up", "rows.a.sort_values().reset_index(drop=True)[rows.a % len(rows)]", False),
-        ]:
-            exec(f"function = lambda rows: {code}", notebook)  # noqa: S102
-            self.assertEqual(
-                "another order" in str(cluster.push(name, notebook["function"], sample=rows).warnings), is_warned
-            )
+        exec("function = lambda rows: 2 * rows.sort_values('a').a", notebook)  # noqa: S102
+        cluster.push("sorts", notebook["function"], sample=rows[::-1])
+        self.assertEqual(cluster.predict("sorts", pd.DataFrame({"a": [3, 1, 2]})).output.tolist(), [6, 2, 4])
         exec("function = lambda rows: rows.a.astype('Int64').mask(rows.a == 0)", notebook)  # noqa: S102
         cluster.push("ids", notebook["function"], sample=rows)
         for ids in ([2**60 + 1], [0, 2**60 + 1]):

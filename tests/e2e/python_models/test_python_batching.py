@@ -46,10 +46,10 @@ sample = pd.DataFrame({"hours": [1.0, 2.0], "wage": [10.0, 20.0]})
 def predict(rows):
     return {"pay": rows.hours * rows.wage}
 """
-# Like Prophet, it sorts its rows. Only the reversed sample shows that.
+# Like Prophet, it sorts its rows. A sample of one row cannot show that.
 SORTS = """
 import time
-sample = {"day": [1, 2, 3]}
+sample = {"day": [1]}
 def predict(rows):
     time.sleep(0.005)
     return {"sales": sorted(100 * day for day in rows["day"])}
@@ -205,7 +205,6 @@ class Batching(unittest.TestCase):
     def test_code_that_sorts_its_rows_gives_everybody_their_own_answer(self):
         model, expected = written("sales", SORTS), [100 * day for day in DAYS]
         _, pushed = starling("model", "push", "sales", model)
-        self.assertIn("in another order", pushed)
         self.assertIn("note: for more speed, set `stateless = True` and `independent_rows = True` in model.py", pushed)
         described = " ".join(node.run("describe", "model", "sales").split())
         self.assertRegex(described, "not batched.*independent_rows = True.*--max-batch")

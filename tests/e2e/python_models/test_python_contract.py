@@ -5,8 +5,11 @@ import os
 import tempfile
 import textwrap
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
+
+import pytest
 
 from node import Node, eventually
 
@@ -101,6 +104,16 @@ ASYNC = """
             await asyncio.Event().wait()
         writer[1].write(f"{rows[0] * params['factor']}\\n".encode())
         return [float(await reader[0].readline())] * len(rows)
+"""
+SORTS = """
+    import pandas as pd
+    sample = pd.DataFrame({"day": [1, 2, 3]})
+    independent_rows = True
+    health_probes = False
+
+    def predict(rows):
+        days = rows.sort_values("day").day
+        return {"sales": 100 * days, "rows": (days > 3) * len(rows)}
 """
 
 
@@ -203,7 +216,7 @@ class Outputs(unittest.TestCase):
         texts = ["only Eve", "no one", "HELP", "Joe saw Rome", "12"]
         for node in (first, second):
             rows = predict("texts", [{"text": text} for text in texts], node)[1]
-            self.assertEqual([len(json.loads(row["names"])) for row in rows], [1, 0, 0, 2, 0])
+            self.assertEqual([len(row["names"]) for row in rows], [1, 0, 0, 2, 0])
             self.assertEqual([row["city"] for row in rows], [None, None, None, "Rome", None])
             self.assertEqual([row["warning"] for row in rows], [None, None, "shouting", None, None])
             self.assertEqual([row["digits"] for row in rows], [None, None, None, None, "[1]"])
@@ -219,7 +232,7 @@ class Outputs(unittest.TestCase):
             "keys": {"7": 0, "true": 0, "null": 0, "0.5": 0, "2026-01-31": 0},
         }
         row = predict("values", {"input": 5.0})[1]
-        found = {name: json.loads(text, parse_constant=self.fail) for name, text in row.items()}
+        found = {**row, "extra": json.loads(row["extra"], parse_constant=self.fail)}
         self.assertEqual(found, {"dict": expected, "list": [expected], "extra": expected})
         status, answer = predict("values", {"input": 6.0})
         self.assertEqual((status, "'dict' cannot be sent: object" in answer["error"]), (500, True), answer)
@@ -228,6 +241,19 @@ class Outputs(unittest.TestCase):
         rows, said = scored("texts", "text\nHELP\nin Rome\n")
         self.assertEqual([row.get("city") for row in rows], [None, "Rome"])
         self.assertIn('sample did not produce them: "warning"', said)
+
+    @pytest.mark.long
+    def test_callers_in_one_batch_get_their_own_results_from_code_that_sorts(self):
+        first.serve("sorts", "v1", model("sorts", SORTS), "--max-batch", "4", "--max-queue-delay", "500ms")
+        expected = [(200, [{"sales": sales, "rows": 4} for sales in own]) for own in ([900, 500], [700, 400])]
+
+        def answers():
+            with ThreadPoolExecutor() as callers:
+                bodies = [[{"day": day} for day in days] for days in ([9, 5], [7, 4])]
+                found = list(callers.map(predict, ["sorts"] * 2, bodies))
+            return all(row["rows"] == 4 for _, rows in found for row in rows) and found
+
+        self.assertEqual(eventually("both callers share a call", answers), expected)
 
 
 class Async(unittest.TestCase):

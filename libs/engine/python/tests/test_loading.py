@@ -63,18 +63,6 @@ class Loading(RunnerTest):
         files = {"model.pkl": b"\x80\x02cscoring\nmodel\n.", "scoring.py": code, "inner.pkl": MODEL}
         self.assertEqual(self.load(files, steps=["model.pkl"]).warnings, "")
 
-    def test_a_model_that_sorts_its_rows_gets_a_warning(self):
-        table = "import pandas\nsample = pandas.DataFrame({'day': [1, 2, 3]})"
-        for start, result, expected in [
-            ("sample = [1.0, 3.0, 2.0]", "sorted(rows)", "sort the rows of each request"),
-            (table, "rows.sort_values('day', ignore_index=True)", "sort the rows of each request"),
-            (table, "rows.sort_values('day')", r"\.loc\[rows.index\]"),
-            ("sample = [1, 2, 3]", "{'same': rows, 'constant': [0] * len(rows)}", "^$"),
-            ("sample = [1, 2, 3]\nhealth_probes = False", "sorted(rows)", "^$"),
-        ]:
-            model = self.load({"model.py": f"{start}\ndef predict(rows):\n    return {result}\n"})
-            self.assertRegex(model.warnings, expected)
-
 
 if __name__ == "__main__":
     unittest.main()

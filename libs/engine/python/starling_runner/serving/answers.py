@@ -36,12 +36,6 @@ def values_of(column: Any) -> Any:
     return column.to_numpy(object) if has_integer_gaps(column) else column.to_numpy()
 
 
-def indexes_of(answer: Any) -> list[list[Any]]:
-    """The index of each Series or DataFrame in the answer."""
-    parts = answer.values() if isinstance(answer, dict) else [answer]
-    return [part.index.tolist() for part in parts if is_of_pandas(part) and hasattr(part, "iloc")]
-
-
 def records_of(answer: Any) -> list[dict[Any, Any]]:
     """Empty unless the answer is a list with a record for each row."""
     if not isinstance(answer, list) or not all(map(is_record, answer)):

@@ -6,7 +6,7 @@ import json
 import math
 
 from .. import errors, process, versions
-from . import answers, json_outputs, output_types
+from . import answers, json_outputs, output_types, row_order
 from ..errors import NotServable, WrongInput
 from .forms import form_of
 from .signature import fits, specify
@@ -18,9 +18,6 @@ SAMPLE_ROWS_MAX = 64
 CATEGORY_LETTERS_MAX = 1 << 20
 # The end of a longer traceback is logged.
 TRACEBACK_CHARACTERS_MAX = 6000
-# Most values of an output that are compared to find its order.
-COMPARED_VALUES_MAX = 100_000
-UNUSUAL_INDEX = 7_000_000_000
 RAGGED = "lists of different lengths are sent as JSON if the rows of the sample have such lists"
 NOT_AS_REGISTERED = "the file has other inputs or outputs than its registered signature"
 ELEMENT_BYTES = {"BOOL": 1, "UINT8": 1, "INT8": 1, "UINT16": 2, "INT16": 2, "FP16": 2}
@@ -90,8 +87,10 @@ class Runs:
             self.nested |= {name for name, values in fields.items() if is_json(name, values, registered)}
             # A model may return the same objects each time, with other values.
             answered.append((rows, {name: copy.copy(values) for name, values in fields.items()}))
-            if rows > 1:
-                self.warn_of_other_order(sample, answer)
+            if rows > max((earlier for earlier, _ in answered[:-1]), default=0):
+                self.order = row_order.RowOrder(self, sample, rows, answer, version)
+        if self.order.restored and registered is not None:
+            self.correction = self.correction or row_order.CORRECTION
         if self.loaded.keeps_json_types:
             self.output_types = output_types.types_in([fields for _, fields in answered], self.nested)
             output_types.check_sample(self.output_types)
@@ -130,51 +129,9 @@ class Runs:
         self.unregistered = {spec["name"] for spec in outputs} - {spec["name"] for spec in registered["outputs"]}
         return registered_outputs(outputs, registered["outputs"])
 
-    def warn_of_other_order(self, sample, answer):
-        """The index cannot put the rows back, because that of a lookup may look the same, and a ranker means its order."""
-        cure = None
-        if self.loaded.takes_probes and not self.loaded.is_stateless and self.ignores_reversal(sample, answer):
-            cure = "sort the rows of each request as the model does, or restore their order in a model.py"
-        if answers.indexes_of(answer) and self.reorders_index(sample):
-            cure = "end with `.loc[rows.index]`"
-        if cure:
-            versions.warn(
-                "The model returns its rows in another order than it gets them. Answers are matched by position, "
-                f"so rows get each other's. Unless that is meant, {cure}."
-            )
-
-    def reorders_index(self, sample):
-        with contextlib.suppress(Exception), process.without_output():
-            for step in (1, -1):
-                request = self.as_request(sample)[1].iloc[::step].copy()
-                request.index = labels = list(range(UNUSUAL_INDEX, UNUSUAL_INDEX + len(request)))
-                if any(index != labels == sorted(index) for index in answers.indexes_of(self.predict(request))):
-                    return True
-        return False
-
-    def ignores_reversal(self, sample, answer):
-        """Whether an output stays the same for the reversed sample, although it should be reversed too."""
-        with contextlib.suppress(Exception), process.without_output():
-            outputs = self.named(answers.fields_of(answer, self.sparse))
-            before = {name: self.rounded(values) for name, values in outputs.items()}
-            varying = [name for name, values in outputs.items() if self.rounded(values[::-1]) != before[name]]
-            if varying:
-                answer = self.predict(self.as_request(sample, step=-1)[1])
-                outputs = self.named(answers.fields_of(answer, self.sparse))
-                return any(self.rounded(outputs[name]) == before[name] for name in varying)
-        return False
-
-    def rounded(self, tensor):
-        """The last digits of a result may depend on the position of its row."""
-        if hasattr(tensor, "flat"):
-            values = tensor.flat[:: 1 + tensor.size // COMPARED_VALUES_MAX].tolist()
-        else:
-            values = self.tensors.elements(tensor)
-        return [f"{value:.5g}" if isinstance(value, float) else value for value in values]
-
-    def as_request(self, sample, step=1):
-        """Number of rows, and what `predict` gets for a request with the sample. A step of -1 reverses the rows."""
-        parts = {name: part[::step] for name, part in self.form.parts(sample).items()}
+    def as_request(self, sample, rows=slice(None)):
+        """Number of rows, and what `predict` gets for a request with these rows of the sample."""
+        parts = {name: part[rows] for name, part in self.form.parts(sample).items()}
         absent = [place for place, name in enumerate(parts) if name in self.form.optional and not len(parts[name])]
         return self.read(self.place(self.inputs, parts), {"absent": absent} if absent else {})
 
@@ -257,7 +214,8 @@ class Runs:
             self.wire.send(TRACEBACK, traceback.encode(errors="backslashreplace"))
             return REFUSED if isinstance(error, errors.OF_THE_REQUEST) else FAILED, errors.reply(error)
         try:
-            return ANSWER, self.place_answer(answers.fields_of(answer, self.sparse), scores, rows, bool(parameters))
+            fields = answers.fields_of(self.order.restore(answer), self.sparse)
+            return ANSWER, self.place_answer(fields, scores, rows, bool(parameters))
         except NotServable as error:
             return FAILED, errors.reply(error)
         except Exception as error:
