@@ -386,9 +386,9 @@ class Client(unittest.TestCase):
         exec("use = lambda rows, fixed=age: rows.age * len(splits) * float(open(rate).read())", cell)  # noqa: S102
         with warnings.catch_warnings(record=True) as warned:
             warnings.simplefilter("always")
-            version = cluster.push("uses", cell["use"], sample=ROWS[["age"]].dropna())
+            with self.assertRaisesRegex(starling.StarlingError, f"it uses {rate}, which is not in the version"):
+                cluster.push("uses", cell["use"], sample=ROWS[["age"]].dropna())
         self.assertEqual(set(re.findall(r"uses `(\w+)`", str([it.message for it in warned]))), {"fixed", "splits"})
-        self.assertIn(f"The model reads {rate}, which", str(version.warnings))
 
     def test_a_function_brings_its_saved_models_and_other_files_only_by_name(self):
         (project := folder / "scoring/models").mkdir(parents=True)

@@ -104,7 +104,8 @@ class Fidelity(python_matrix.WarmNode):
         stored_python.check(self, "4f25d02.tar.xz")
 
     def test_a_golden_sample_still_guards_a_model_that_was_not_corrected(self):
-        factor, golden = self.folder / "factor", self.folder / "golden.json"
+        factor, golden = self.folder / "cache/factor", self.folder / "golden.json"
+        factor.parent.mkdir(exist_ok=True)
         factor.write_text("2")
         one, two = (tensor(name, "FP64", [value]) for name, value in (("input", 1), ("output", 2)))
         golden.write_text(json.dumps({"request": {"inputs": [one]}, "response": {"outputs": [two]}}))
@@ -376,7 +377,8 @@ class Fidelity(python_matrix.WarmNode):
 
     def test_an_mlflow_version_loads_although_its_golden_sample_has_the_answer_for_nan(self):
         # The file lets the model answer during the push as it did when it got NaN.
-        recorded, golden = self.folder / "recorded", self.folder / "nan.json"
+        recorded, golden = self.folder / "cache/recorded", self.folder / "nan.json"
+        recorded.parent.mkdir(exist_ok=True)
         recorded.write_text("nan")
         answer = f"np.array([open({str(recorded)!r}).read() or repr(plan) for plan in model_input.plan])"
         model = examples.save_pyfunc(self.folder / "was-nan", "", f"{answer}\nimport numpy as np", {"signature": PLANS})

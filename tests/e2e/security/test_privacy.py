@@ -121,7 +121,7 @@ class Privacy(unittest.TestCase):
 
     def test_the_exception_of_a_later_load_stays_in_the_log_of_the_node(self):
         # The model reads a file of the machine as it loads. The file is empty during the push.
-        broken = self.file(self.folder / "broken", "")
+        broken = self.file(self.folder / "cache/broken", "")
         code = f"""
 text = open({str(broken)!r}).read()
 if text:
@@ -161,7 +161,9 @@ def predict(rows):
 
         onnx = self.file(self.folder / "sum.onnx", sum_of("visits"))
         versions = {"v1": {"artifact": onnx}, "v2": {"artifact": onnx, "threads": 2}}
-        self.apply("Model", "risk", versions=versions, route={"v1": "100%"}, passThrough=["customer", "ward"], capture={})
+        self.apply(
+            "Model", "risk", versions=versions, route={"v1": "100%"}, passThrough=["customer", "ward"], capture={}
+        )
         self.apply("Model", "shop", versions={"v1": {"artifact": onnx}}, capture={})
         stored = lambda: listed(json.loads(self.first.run("get", "versions", "-o", "json")))
         eventually("both nodes have every version", lambda: all(len(one["loaded_on"]) == 2 for one in stored()))

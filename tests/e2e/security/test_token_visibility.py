@@ -57,7 +57,8 @@ class Findings(unittest.TestCase):
     def break_a_job(self):
         (project := folder / "fragile").mkdir()
         (rows := folder / "rows.csv").write_text("a\n1\n")
-        (needed := folder / "needed").touch()
+        (folder / "cache").mkdir(exist_ok=True)
+        (needed := folder / "cache/needed").touch()
         (project / "model.py").write_text(
             f"open('{needed}')\nsample = {{'a': [1.0]}}\npredict = lambda rows: rows['a']\n"
         )

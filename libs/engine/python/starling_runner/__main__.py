@@ -53,13 +53,12 @@ def main():
         is_saved = order["kind"] not in ("code", "mlflow")
         if is_saved:
             gc.set_threshold(LOADING_THRESHOLD)
-        runs, calls = load(wire, order)
+        runs, calls = load(wire, order, read_files)
         if is_saved:
             gc.set_threshold(*thresholds)
         versions.stop_heeding()
         probabilities.check(runs)
-        own_code.report()
-        read_files.report()
+        read_files.report(own_code.outside_modules())
         has_unused = is_saved and unused_files.warn(order["file"], [*step_files, *read_files.read], runs.loaded.call)
         if order["kind"] != "code":
             trained.ask_for_them(has_unused or runs.loaded.is_joined, Version.read())
@@ -90,8 +89,7 @@ def serve_class(wire: Wire, own_code: imports.OwnCode, read_files: outside_files
 
     runs = ClassRuns(wire, Version.read())
     versions.stop_heeding()
-    own_code.report()
-    read_files.report()
+    read_files.report(own_code.outside_modules())
     runs.describe()
     while frame := wire.next_frame():
         wire.send(*runs.answer(frame[1]))
@@ -117,7 +115,7 @@ def take_over_input():
     return number, *files
 
 
-def load(wire, order):
+def load(wire, order, files):
     """Uses the first way to call the model that answers its sample, as in training if that is known. If none does,
     the first error is the reason. Also returns the calls that may become native."""
     version = Version.read()
@@ -132,7 +130,7 @@ def load(wire, order):
                 from .serving import lists as tensors
             misreads.check(loaded, order["kind"], version)
             with recording_of(loaded, order) as calls:
-                runs = Runs(wire, tensors, loaded, version)
+                runs = Runs(wire, tensors, loaded, version, files.watching_call)
             runs.trained_rows = trained.rows_compared(runs, order["kind"], version)
             return runs, calls
         except errors.Misfit as error:

@@ -7,18 +7,18 @@ from .errors import RUNNER
 
 # In the folder of this process, which the node deletes with it.
 SUBSTITUTE = os.path.join(os.path.dirname(RUNNER), "home")
+REAL = os.path.expanduser("~")
 
 
 def make_writable() -> None:
     """A substitute has links to the entries of the real home, so that the model still finds its settings."""
-    real = os.path.expanduser("~")
-    if os.path.isdir(real) and os.access(real, os.W_OK):
+    if os.path.isdir(REAL) and os.access(REAL, os.W_OK):
         return
 
     os.makedirs(SUBSTITUTE, exist_ok=True)
     with contextlib.suppress(OSError):
-        for name in os.listdir(real):
-            os.symlink(os.path.join(real, name), os.path.join(SUBSTITUTE, name))
+        for name in os.listdir(REAL):
+            os.symlink(os.path.join(REAL, name), os.path.join(SUBSTITUTE, name))
     os.environ["HOME"] = SUBSTITUTE
 
 

@@ -44,7 +44,7 @@ class Imports(RunnerTest):
                     self.assertEqual((self.factor(model), model.warnings), (2, ""))
                 model = self.load(code, **node)
                 self.assertEqual(self.factor(model), 9)
-                self.assertRegex(model.warnings, rf"imports 'acme(.rules)?' from (a copy of )?{tree}")
+                self.assertRegex(model.warnings if options else model.details, rf"(uses|a copy of) {tree}")
 
     def test_a_child_process_imports_the_version_too(self):
         _, node = self.installed(project(9, "src/"), "-e")
@@ -60,7 +60,7 @@ class Imports(RunnerTest):
         files = {"src/acme/rules.py": "from . import shared\nFACTOR = 2 + shared.OFFSET"}
         model = self.load({"model.py": model_importing("acme.rules"), **files}, variables={"PYTHONPATH": str(outside)})
         self.assertEqual(self.factor(model), 12)
-        self.assertIn(f"imports 'acme.shared' from {outside}, which is neither", model.warnings)
+        self.assertIn(f"uses {outside}/acme/shared.py, which is not", model.details)
 
     def test_files_in_src_hide_neither_a_library_nor_a_module_from_outside(self):
         outside = self.new_folder({"data.py": "FACTOR = 9"})
@@ -69,7 +69,7 @@ class Imports(RunnerTest):
         variables = {"PYTHONPATH": os.pathsep.join([str(outside), os.environ["PYTHONPATH"]])}
         model = self.load({"model.py": code, "src/data/rows.csv": "", **hiding}, variables=variables)
         self.assertEqual(self.factor(model), 9)
-        self.assertRegex(model.warnings, r"^The model imports 'data' from [^\n]*$")
+        self.assertEqual(model.details, f"The model uses {outside}/data.py, which is not in the version.")
 
     def test_a_folder_at_the_top_goes_before_src_unless_it_has_no_code(self):
         code, of_src = {"model.py": model_importing("acme.rules")}, project(3, "src/")
@@ -91,7 +91,7 @@ class Imports(RunnerTest):
         for installer, is_named in [("conda", False), ("pip", True)]:
             variables = {"PYTHONPATH": str(self.new_folder({**files, "rules-1.dist-info/INSTALLER": installer}))}
             model = self.load({"model.py": model_importing("rules")}, variables=variables)
-            self.assertEqual("a copy of /build/work" in model.warnings, is_named)
+            self.assertEqual("a copy of /build/work" in model.details, is_named)
 
 
 if __name__ == "__main__":

@@ -171,16 +171,6 @@ class UnusedObjects(RunnerTest):
         self.assertIn("No step is all.pkl#scaler.", model.warnings)
 
 
-class OutsideFiles(RunnerTest):
-    def test_a_model_in_the_cache_of_hugging_face_is_named_once(self):
-        names = [f"hub/models--acme--tagger/{name}" for name in ("refs/main", "snapshots/1f/config.json", "blobs/2e")]
-        folder = self.new_folder(dict.fromkeys([*names, "rates.txt"], ""))
-        code = f"import pathlib\n[file.read_text() for file in pathlib.Path('{folder}').rglob('*') if file.is_file()]\n"
-        warnings = self.load({"model.py": f"{code}sample = [1.0]\npredict = lambda rows: rows"}).warnings
-        self.assertRegex(warnings, f"loads acme/tagger from the cache .*save_pretrained.*\n.*reads {folder}/rates.txt,")
-        self.assertEqual(warnings.count("tagger"), 1)
-
-
 class OldLibraries(unittest.TestCase):
     def test_an_unexpected_error_of_the_export_blames_an_old_scikit_learn(self):
         for version, cause in [("1.3.2", ", probably because scikit-learn 1.3.2 is older than 1.4"), ("1.10.0", "")]:

@@ -140,20 +140,16 @@ class OwnCode:
         specs = (finder.find_spec(name, path if finder is PathFinder else None, target) for finder in finders)
         return next(filter(None, specs), None)
 
-    def report(self) -> None:
-        """Names what the model has imported from outside. An import that its sample does not reach is not seen."""
-        outside: dict[str, list[str]] = {}
+    def outside_modules(self) -> dict[str, str]:
+        """The folder of each module from outside, by its file. An import that the sample does not reach is not seen."""
+        outside = {}
         for name, file in top_modules(self.earlier):
             source = origin(file)
-            if source.origin is Origin.OUTSIDE:
-                place = f"a copy of {source.tree}" if source.tree else folder_of(name, file)
-                outside.setdefault(place, []).append(f"'{name}'")
-        for place, names in outside.items():
-            versions.warn(
-                f"The model imports {versions.some_of(names)} from {place}, which is neither in the version nor an "
-                "installed release, so its predictions change with that code. Put the code into the model's folder or "
-                f"its {SOURCE_FOLDER}/, and push that folder."
-            )
+            if source.tree:
+                versions.detail(f"The model imports a copy of {source.tree}, which is not in the version.")
+            elif source.origin is Origin.OUTSIDE:
+                outside[file] = folder_of(name, file)
+        return outside
 
 
 def prefer_own(step_files: Sequence[str]) -> OwnCode:

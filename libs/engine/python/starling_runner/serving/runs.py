@@ -25,7 +25,7 @@ ELEMENT_BYTES |= {"UINT32": 4, "INT32": 4, "FP32": 4, "UINT64": 8, "INT64": 8, "
 
 
 class Runs:
-    def __init__(self, wire, tensors, loaded, version):
+    def __init__(self, wire, tensors, loaded, version, watching_call=contextlib.nullcontext):
         registered = version.registered
         self.json_outputs = [*version.json_outputs, *loaded.json_outputs]
         self.wire = wire
@@ -59,7 +59,7 @@ class Runs:
         self.unregistered = set()
         self.trained_rows = 0
         # A row alone shows which lengths of the answer depend on the number of rows.
-        self.outputs = self.specify_outputs([*samples, form.first_rows(samples[0], 1)], version)
+        self.outputs = self.specify_outputs([*samples, form.first_rows(samples[0], 1)], version, watching_call)
         self.scores = self.specify_scores(samples[0])
 
     def specify_inputs(self, samples):
@@ -72,12 +72,13 @@ class Runs:
                 spec["shape"] = [-1] * len(spec["shape"])
         return inputs
 
-    def specify_outputs(self, samples, version):
+    def specify_outputs(self, samples, version, watching_call):
         registered = version.registered
         answered = []
         for sample in samples:
             rows, request = self.as_request(sample)
-            answer = self.predict(request)
+            with watching_call():
+                answer = self.predict(request)
             if has_list_of_texts(answer):
                 self.correction = self.correction or "a list of texts or bytes now keeps its zero bytes and its gaps"
             self.sparse |= answers.sparse_fields(answer)
