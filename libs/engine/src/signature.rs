@@ -95,7 +95,12 @@ pub(crate) fn read(
             .and_then(|option| naming::find(session.declared(), option, &session.feature_names()))?,
     };
     let declared = Signature { matrix, ..session.declared().clone() };
-    let finding = run_trials(runtime, path, &declared, &mut session);
+    let finding = match runtime.registered() {
+        Some(registered) if session.runs_only_for_requests(&declared, settings) => {
+            finding_of_push(registered)
+        }
+        _ => run_trials(runtime, path, &declared, &mut session),
+    };
     let needs_python = ModelKind::new(path).is_ok_and(ModelKind::needs_python);
 
     if session.loss().is_some() {
@@ -191,6 +196,14 @@ fn inspect_declared(
         json_outputs: Vec::new(),
         classes: classes_of(runtime, session, path)?,
     })
+}
+
+/// The result of the trials that a registered version had at its push.
+fn finding_of_push(registered: &Signature) -> TrialResult {
+    TrialResult {
+        output_shapes: registered.outputs.iter().map(|spec| spec.shape.clone()).collect(),
+        influence: if registered.batchable { RowInfluence::Absent } else { RowInfluence::Gross },
+    }
 }
 
 fn run_trials(

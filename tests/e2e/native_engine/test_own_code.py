@@ -328,7 +328,8 @@ class Kinds(Case):
         self.assert_refused(folder, "changes an object")
 
     def test_each_load_reads_what_the_import_reads_and_python_serves_what_no_longer_compiles(self):
-        setting = self.folder / "factor.txt"
+        setting = self.folder / "cache/factor.txt"
+        setting.parent.mkdir(exist_ok=True)
         source = f"import time\nFACTOR = float(open({str(setting)!r}).read())"
         body = "return model.decision_function(rows) * (FACTOR or min(time.time(), 7))"
         setting.write_text("2")

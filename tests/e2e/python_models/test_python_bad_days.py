@@ -1,6 +1,7 @@
 """Python models on bad days of theirs and of their machine: killed processes and nodes, full disks, no network."""
 
 import fcntl
+import json
 import os
 import signal
 import subprocess
@@ -11,6 +12,8 @@ import unittest
 import zipfile
 from pathlib import Path
 from unittest import mock
+
+import pytest
 
 from node import Node, eventually, paths_under
 
@@ -28,6 +31,15 @@ def predict(numbers):
             time.sleep(3600)
         re.match("(a+)+$", "a" * 64 + "b")
     return [2 * number for number in numbers]
+"""
+# Notes each row that it predicts. Its rows affect each other if `factor` is their number.
+COUNTS = """
+sample = [1.0]
+{declaration}
+def predict(numbers):
+    with open({rows!r}, "a") as rows:
+        rows.write("." * len(numbers))
+    return [{factor} * number for number in numbers]
 """
 WITH_PACKAGE = "import {package}\nsample = [1.0]\ndef predict(numbers): return [{package}.FACTOR * x for x in numbers]\n"
 
@@ -150,6 +162,45 @@ class BadDays(unittest.TestCase):
             fcntl.flock(lock, fcntl.LOCK_SH)
             node.serve("twice", "v1", model)
         self.assert_twice("twice")
+
+    @pytest.mark.long
+    def test_code_with_state_runs_only_for_requests(self):
+        idle = Node("--python", sys.executable, "--health-probe-interval", "100ms")
+        self.addCleanup(idle.stop)
+        declarations = {"stateful": "", "stateless": "stateless = True", "probed": "health_probes = True"}
+        for name, declaration in declarations.items():
+            code = COUNTS.format(declaration=declaration, rows=str(folder / f"{name}.rows"), factor=2)
+            idle.serve(name, "v1", written(name, code))
+
+        def rows(name):
+            return (folder / f"{name}.rows").stat().st_size
+
+        def wait_for_probes():
+            for name in ("stateless", "probed"):
+                earlier = rows(name)
+                eventually(f"{name} is probed", lambda: rows(name) >= earlier + 3)
+
+        wait_for_probes()
+        pushed = rows("stateful")
+        self.assertLessEqual(pushed, 20)
+        idle.end()
+        idle.start_again()
+        for name in declarations:
+            idle.wait_until_ready(name, "v1")
+        wait_for_probes()
+        self.assertEqual(idle.post("/v1/models/stateful:predict", {"input": 4})[0], 200)
+        self.assertLessEqual(rows("stateful"), pushed + 3 + 1)
+
+    @pytest.mark.long
+    def test_a_version_has_the_same_signature_with_and_without_probes(self):
+        for name, factor in [("separate", "2"), ("mixing", "len(numbers)")]:
+            configurations = []
+            for label, declaration in [("v1", "health_probes = True"), ("v2", "")]:
+                code = COUNTS.format(declaration=declaration, rows=os.devnull, factor=factor)
+                node.serve(name, label, written(name + label, code))
+                configuration = json.loads(node.ask("GET", f"/v2/models/{name}/versions/{label}/config")[2])
+                configurations.append([configuration[key] for key in ("input", "output", "max_batch_size")])
+            self.assertEqual(*configurations)
 
     def test_packages_without_byte_code_get_some_that_stays(self):
         node.serve("triple", "v1", written("triple", WITH_PACKAGE.format(package="triple")))

@@ -155,7 +155,7 @@ impl InstanceThread {
             session
                 .try_on_gpu(&plan.runtime, &plan.file, plan.max_run_time())
                 .map_err(|error| error.to_string())?;
-            if options.device.is_gpu() {
+            if options.device.is_gpu() && !session.runs_only_for_requests(&plan.signature, &plan.settings) {
                 warm_up_another(&mut session, self.version.max_batch, plan.max_run_time());
             }
             Ok(session)

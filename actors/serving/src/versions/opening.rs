@@ -21,6 +21,7 @@ use super::crashes::CrashSuspect;
 use super::local_instances::LocalInstances;
 use super::served_version::{INSTANCES_MAX, Unbatched, VersionPlan};
 use super::warm_up::{warm_up, warm_up_another};
+use crate::scheduling::batch_size::RunTimes;
 use crate::scheduling::local::{Mode, ModeInput, choose};
 use crate::scheduling::run_cost::RunCost;
 
@@ -68,7 +69,11 @@ fn open_and_warm(mut plan: VersionPlan, device: Device) -> Result<OpenedVersion,
         session
             .try_on_gpu(&plan.runtime, &plan.file, plan.max_run_time())
             .map_err(|error| error.to_string())?;
-        let times = warm_up(&mut session, plan.batching(), plan.max_run_time());
+        let times = if session.runs_only_for_requests(&plan.signature, &plan.settings) {
+            RunTimes::unknown()
+        } else {
+            warm_up(&mut session, plan.batching(), plan.max_run_time())
+        };
         match session.loss() {
             Some(reason) => Err(reason),
             None => Ok((session, times)),

@@ -152,8 +152,8 @@ class Loaded:
     is_declared: bool = False
     # Whether its model.py sets `stateless = True`: `predict` keeps nothing between calls, and changes no fitted object.
     declares_no_state: bool = False
-    # Whether a node may call `predict` to check that the model still works.
-    takes_probes: bool = True
+    # Whether a node may call `predict` to check that the model still works; None if that depends on its state.
+    takes_probes: bool | None = None
     # Outputs that are computed only on request, by their names. Each function takes rows like `predict`.
     scores: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
     # For a model of records, the value of each input in a row that leaves it out; see `Substitute` in missing.rs.

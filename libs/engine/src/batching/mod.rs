@@ -5,3 +5,4 @@ pub mod oversize;
 pub mod request_rows;
 pub(crate) mod row_influence;
 pub mod single_row_models;
+mod unrequested_runs;

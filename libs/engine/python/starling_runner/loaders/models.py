@@ -44,8 +44,8 @@ def load_code(version):
         raise NotServable("model.py has no `sample`, which shows what `predict` takes")
     is_declared = getattr(model, "independent_rows", None) is True
     doubt = None if is_declared else "model.py does not set `independent_rows = True`"
-    takes_probes = getattr(model, "health_probes", True)
-    if not isinstance(takes_probes, bool):
+    takes_probes = getattr(model, "health_probes", None)
+    if not isinstance(takes_probes, bool | None):
         raise NotServable("`health_probes` in model.py must be True or False")
     loaded = Loaded(samples, predict, doubt, is_declared=is_declared, takes_probes=takes_probes)
     loaded = replace(loaded, declares_no_state=getattr(model, "stateless", None) is True)

@@ -172,7 +172,8 @@ class Runs:
         facts["environment"] = versions.environment
         facts["has_own_threads"] = self.loaded.has_own_threads
         facts["is_stateless"] = self.loaded.is_stateless or self.loaded.declares_no_state
-        facts["refuses_probes"] = not self.loaded.takes_probes
+        takes_probes = self.loaded.takes_probes
+        facts["refuses_probes"] = not (facts["is_stateless"] if takes_probes is None else takes_probes)
         facts["trained_rows"] = self.trained_rows
         facts["plan"] = plan
         self.wire.send(ANSWER, json.dumps({"inputs": self.inputs, "outputs": self.outputs, **facts, **further}).encode())
