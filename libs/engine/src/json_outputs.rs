@@ -1,8 +1,10 @@
-//! The option `json_outputs` of a version: names the outputs of a Python model that have one JSON value for each row.
-//! Their tensors hold the JSON as text, and writers of JSON copy that text instead of quoting it.
+//! Outputs of a Python model that have one JSON value for each row: those with nested results, and those in the option
+//! `json_outputs`. Their tensors hold the JSON as text, which writers of JSON copy instead of quoting it.
 
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+use starling_domain::Version;
 use starling_domain::models::TensorSpec;
 use starling_tensors::bytes_elements;
 use starling_tensors::json_text::Json;
@@ -18,6 +20,36 @@ pub const JSON_OUTPUTS_OPTION: &str = "json_outputs";
 /// The option as messages name it.
 const JSON_OUTPUTS_NAME: &str = "jsonOutputs (--json-outputs)";
 const HOW_TO_DROP: &str = "If a release has inherited the option, --default-settings leaves it out";
+
+/// The forms that a version's outputs must have, by the names that callers see. A stored version has its own, and a
+/// new one those of the live version.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutputForms {
+    pub json: Vec<String>,
+    pub tensors: Vec<String>,
+}
+
+impl OutputForms {
+    pub fn from_version(version: &Version) -> Self {
+        let json = version.json_outputs.clone();
+        let names = version.signature.outputs.iter().map(|spec| spec.name.clone());
+        Self { tensors: names.filter(|name| !json.contains(name)).collect(), json }
+    }
+
+    /// The same forms by the names of the model's own outputs. One that the map converts stays a tensor.
+    pub(crate) fn before(&self, map: Option<OutputMap>) -> Self {
+        let Some(OutputMap(entries)) = map else { return self.clone() };
+        let own = |keeps: &dyn Fn(&MappedOutput) -> bool| {
+            entries.iter().filter(|entry| keeps(entry)).map(|entry| entry.from.clone()).collect()
+        };
+        Self {
+            json: own(&|entry| self.json.contains(&entry.name)),
+            tensors: own(&|entry| {
+                self.tensors.contains(&entry.name) || entry.data_type.is_some() || entry.adds_axis
+            }),
+        }
+    }
+}
 
 /// The names of the model's own outputs that the option lists. Blocking.
 pub(crate) fn listed(path: &Path) -> Result<Vec<String>, LoadError> {

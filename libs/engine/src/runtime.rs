@@ -26,6 +26,7 @@ use super::signature::{self, Inspection};
 use crate::chain::PicklesInChain;
 use crate::gpu::gpu_options::GpuOptions;
 use crate::gpu::tensorrt::{EnginePlan, RunRows};
+use crate::json_outputs::OutputForms;
 use crate::native::onnx::ENSEMBLE;
 use crate::onnx::onnx_messages::has_operator;
 use crate::process::process_groups::ProcessGroups;
@@ -195,6 +196,14 @@ impl EngineContext {
         if let Some(python) = &mut options.python {
             python.packages = packages.map(str::to_owned);
             python.forbids_fallback = forbids_fallback;
+        }
+        Self { runtime_options: Arc::new(options), ..self }
+    }
+
+    pub fn with_output_forms(self, forms: OutputForms) -> Self {
+        let mut options = (*self.runtime_options).clone();
+        if let Some(python) = &mut options.python {
+            python.output_forms = forms;
         }
         Self { runtime_options: Arc::new(options), ..self }
     }

@@ -1,4 +1,4 @@
-"""With --json-outputs, every reader of JSON gets the values that `predict` has returned. The oracle is `predict`."""
+"""Every reader of JSON gets the values that `predict` has returned. The oracle is `predict`."""
 
 import json
 import os
@@ -182,17 +182,17 @@ class Pushes(unittest.TestCase):
         self.assertNotEqual(done.returncode, 0)
         return message_of(done)
 
-    def test_without_the_option_callers_get_strings_and_the_push_names_it(self):
-        message = message_of(node.attempt("model", "push", "strings", nested))
-        self.assertIn("Callers get 'value', 'entities' as strings of JSON", message)
-        self.assertIn("fixed the length of 'pair' at 2", message)
-        self.assertIn("`--json-outputs value,entities,pair`", message)
-        self.assertEqual(
-            node.post("/v1/models/strings:predict", {"seed": 1})[2],
-            r'{"value":"{\"seed\": 1}","entities":"[{\"start\": 0, \"word\": \"\\u00e90\"}]","pair":[0,1],"label":"odd","score":0.5}',
+    def test_nested_results_and_lists_of_strings_need_no_option(self):
+        tagged = model(
+            "tagged", NESTED.replace('"score":', '"tags": [["a"] * (1 + seed // 4) for seed in seeds], "score":')
         )
-        self.assertIn("`--json-outputs value`", node.post("/v1/models/strings:predict", {"seed": 7})[2])
-        self.assertNotIn("--json-outputs", node.attempt("model", "push", "quiet", nested, *OPTION).stderr)
+        self.assertNotIn("warning", node.attempt("model", "push", "found", tagged).stderr)
+        self.assertEqual(predict("found", {"seed": 6}), {**expected([6])[0], "tags": ["a", "a"]})
+        self.assertIn("--json-outputs", node.post("/v1/models/found:predict", {"seed": 7})[2])
+        (rows := folder / "six.csv").write_text("seed\n6\n")
+        for source in ("found", tagged):
+            written = node.run("run", source, "--from", rows, "--to", "-", "--format", "ndjson", "--trust-code")
+            self.assertEqual(json.loads(written)["tags"], ["a", "a"])
 
     @pytest.mark.long
     def test_an_output_may_be_missing_in_the_sample_or_be_a_data_frame(self):
@@ -227,10 +227,26 @@ class Releases(unittest.TestCase):
 
     def test_a_rollout_cannot_change_the_form_but_a_shadow_and_a_route_can(self):
         option = ("--json-outputs", "entities")
-        node.run("model", "push", "forms", nested, "--label", "strings")
+        # This is how 88d54233a has stored such a model.
+        as_strings = (
+            NESTED
+            + """
+import json
+with_values = predict
+predict = lambda rows: {**(found := with_values(rows)), "entities": list(map(json.dumps, found["entities"]))}
+"""
+        )
+        node.run("model", "push", "forms", model("as-strings", as_strings), "--label", "strings")
+        before = predict("forms", {"seed": 2})
+        node.run("model", "push", "forms", nested, "--label", "kept")
+        node.wait_until_ready("forms", "kept")
+        self.assertEqual(predict("forms/versions/kept", {"seed": 2}), before)
+        self.assertIsInstance(before["entities"], str)
+        refused = node.attempt("release", "forms", nested, "--default-settings", "--dry-run")
+        self.assertIn("output 'entities' has JSON values in", message_of(refused))
         for flags in (["--dry-run"], []):
             self.assertIn(
-                "output 'entities' is in the --json-outputs of",
+                "output 'entities' has JSON values in",
                 message_of(node.attempt("release", "forms", nested, *option, *flags)),
             )
 
@@ -250,8 +266,8 @@ class Releases(unittest.TestCase):
         node.apply("Model", "forms", {"shadows": []})
         self.assertIn("callers get it in another form", message_of(node.attempt("route", "set", "forms", "values=100")))
         self.assertEqual(predict("forms", {"seed": 2})["entities"], expected([2])[0]["entities"])
-        back = node.attempt("release", "forms", model("back", NESTED + "\n"), "--default-settings", "--dry-run")
-        self.assertIn("is in the --json-outputs of values, and not of", message_of(back))
+        back = node.attempt("release", "forms", model("back", as_strings + "\n"), "--default-settings", "--dry-run")
+        self.assertIn("has JSON values in values, and not in", message_of(back))
 
 
 if __name__ == "__main__":

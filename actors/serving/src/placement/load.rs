@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use starling_domain::models::VersionSettings;
 use starling_engine::InferError;
+use starling_engine::json_outputs::OutputForms;
 use starling_engine::process::thread_priority::in_background;
 use starling_engine::remote::{REMOTE_FILE, REMOTE_RUN_TIME_MAX};
 use starling_raft::artifacts::{ArtifactError, ArtifactStore};
@@ -79,6 +80,7 @@ async fn request(
             settings
         },
         packages: version.packages.clone(),
+        output_forms: OutputForms::from_version(version),
         may_fall_back: order.may_fall_back,
         env: order.env,
         is_awaited: order.urgency == Urgency::Requested,

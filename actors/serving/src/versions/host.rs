@@ -15,6 +15,7 @@ use starling_domain::{Signature, Version};
 use starling_engine::Notes;
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::Device;
+use starling_engine::json_outputs::OutputForms;
 use starling_engine::process::process_groups::ProcessGroups;
 use starling_engine::version_key::VersionKey;
 use starling_engine::{EngineContext, InferError, ModelEnv};
@@ -468,6 +469,7 @@ impl VersionHost {
             signature,
             settings,
             packages: None,
+            output_forms: OutputForms::default(),
             may_fall_back: true,
             env: ModelEnv::default(),
             is_awaited: false,

@@ -18,6 +18,7 @@ use starling_engine::Notes;
 use starling_engine::bundle::ModelKind;
 use starling_engine::gpu::gpu_options::GpuOptions;
 use starling_engine::gpu::tensorrt::RunRows;
+use starling_engine::json_outputs::OutputForms;
 use starling_engine::tensor::input_rules::InputRules;
 use starling_engine::version_key::VersionKey;
 use starling_engine::{EngineContext, InferError, ModelEnv};
@@ -68,6 +69,7 @@ pub(crate) struct LoadRequest {
     pub signature: Arc<Signature>,
     pub settings: VersionSettings,
     pub packages: Option<Arc<str>>,
+    pub output_forms: OutputForms,
     /// Whether the version may get a different Python environment than its files describe.
     pub may_fall_back: bool,
     pub env: ModelEnv,
@@ -184,8 +186,17 @@ impl SupervisorState {
             self.remove_and_drain(&request.key, None);
         }
 
-        let LoadRequest { key, file, signature, settings, packages, may_fall_back, env, is_awaited } =
-            request;
+        let LoadRequest {
+            key,
+            file,
+            signature,
+            settings,
+            packages,
+            output_forms,
+            may_fall_back,
+            env,
+            is_awaited,
+        } = request;
 
         let mut runtime = self.runtime.for_version(key.clone(), self.metrics.texts_cut(&key));
         runtime.run_rows = Some(match settings.max_batch {
@@ -200,6 +211,7 @@ impl SupervisorState {
             runtime: runtime
                 .with_registered(Arc::clone(&signature))
                 .with_packages(packages.as_deref(), !may_fall_back)
+                .with_output_forms(output_forms)
                 .with_env(env.clone()),
             env: Some(env),
             file,

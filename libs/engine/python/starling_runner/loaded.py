@@ -21,7 +21,7 @@ class Version:
     # The signature that the version was registered with; None for a new push or a local file.
     registered: dict[str, Any] | None = None
     # For a push, the lowest feature level in the cluster; else that of this release.
-    lowest_level: int = 20
+    lowest_level: int = 21
     # The unpacked folder of a registered version, which the node deletes with the version.
     stored_at: str | None = None
     # False if a peer may be serving the version in the environment that its files describe.
@@ -35,6 +35,8 @@ class Version:
     precedes_a_model: bool = False
     # The option of that name: outputs that have one JSON value for each row.
     json_outputs: Sequence[str] = ()
+    # The lists `json` and `tensors` of `OutputForms` in json_outputs.rs. None if only the option counts.
+    output_forms: dict[str, list[str]] | None = None
     # For a class of MLServer: its settings file, and the name of the model on a node.
     mlserver_settings: str | None = None
     model: str | None = None

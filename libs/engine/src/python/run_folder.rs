@@ -7,11 +7,13 @@ use std::{fs, io};
 
 use serde_json::{Value, json};
 use starling_domain::Signature;
+use starling_domain::models::INHERITANCE_SINCE;
 use tempfile::TempDir;
 
 use super::settings::PythonSettings;
 use crate::SAMPLE_TABLES;
 use crate::bundle::{FolderKind, IgnoreRules, chain_parts, python_files};
+use crate::outputs::output_map::OutputMap;
 use crate::{EngineContext, json_outputs, mlserver};
 
 /// Larger files are linked instead of copied, where linking is allowed.
@@ -114,6 +116,12 @@ impl RunFolder {
             "follows_a_model": in_chain.is_some_and(|chain| chain.sample.is_some()),
             "precedes_a_model": !is_last,
         });
+
+        // An older node would load the version without these forms.
+        if is_last && runtime.lowest_level >= INHERITANCE_SINCE {
+            version["output_forms"] =
+                json!(settings.output_forms.before(OutputMap::new(path, None).ok().flatten()));
+        }
 
         if let Some(file) = mlserver::settings_file(path) {
             version["mlserver_settings"] = file.into();

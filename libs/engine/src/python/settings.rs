@@ -8,6 +8,7 @@ use starling_domain::Version;
 use super::model_env::ModelEnv;
 use crate::batching::declared_batching::declared_rows;
 use crate::devices::Device;
+use crate::json_outputs::OutputForms;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PythonSettings {
@@ -41,6 +42,8 @@ pub struct PythonSettings {
     /// The stored packages of the version that is opened, with one `name==version` on each line.
     #[serde(default)]
     pub packages: Option<String>,
+    #[serde(default)]
+    pub output_forms: OutputForms,
     /// Applies to a stored version without `packages` that does not load in the environment that its files
     /// describe. If true, the load fails. Otherwise the version gets the environment that the first releases gave
     /// it.
@@ -74,6 +77,7 @@ impl PythonSettings {
             max_memory_bytes: None,
             declared_rows: None,
             packages: None,
+            output_forms: OutputForms::default(),
             forbids_fallback: false,
             is_node: false,
         }
@@ -88,6 +92,7 @@ impl PythonSettings {
             max_memory_bytes,
             declared_rows,
             packages: version.packages.as_deref().map(str::to_owned),
+            output_forms: OutputForms::of(version),
             forbids_fallback,
             ..self
         }

@@ -1,45 +1,42 @@
-"""Checks the option `json_outputs` of a push against the results for its sample, and suggests the option."""
+"""Decides which outputs have one JSON value for each row, and checks the option `json_outputs` of a push."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from .. import versions
 from ..errors import Misfit
+from ..loaded import Version
 from .answers import is_list, is_nested, may_hold_objects, row_lists
 from .json_values import is_object, plain
 
-# With this many rows of one length, the length is probably meant.
-ROWS_FOR_A_LENGTH = 10
+
+def without_option(results: Sequence[dict[str, Any]], version: Version, classes: Mapping[str, Any]) -> list[str]:
+    """The outputs that are JSON although no option lists them. `results` has the outputs for each sample."""
+    forms = version.output_forms
+    if not forms or version.registered is not None:
+        return forms["json"] if forms else []
+
+    def is_json(name: str) -> bool:
+        columns = columns_of(results, name)
+        if name in forms["tensors"] or classes.get(name):
+            return False
+        if name in forms["json"] and any(map(row_lists, columns)):
+            return True
+        return any(has_json(column) or has_string_lists(column) for column in columns)
+
+    return list(filter(is_json, results[0]))
 
 
 def check_sample(
-    results: Sequence[dict[str, Any]], listed: Collection[str], classes: Mapping[str, Any], declared: Collection[str]
+    results: Sequence[dict[str, Any]], version: Version, classes: Mapping[str, Any], declared: Sequence[str]
 ) -> None:
-    """`results` has the outputs for each sample, `listed` the names in the option, and `declared` those that are JSON
-    without it."""
-    as_strings, lengths = [], {}
-    for name in results[0]:
-        if name in declared:
-            continue
-        columns = [outputs[name] for outputs in results if is_list(outputs.get(name))]
-        if name in listed:
-            refuse_label(name, columns, classes)
-        elif any(map(has_json, columns)):
-            as_strings.append(name)
-        elif not classes.get(name) and (length := doubtful_length(columns)):
-            lengths[name] = length
+    """`declared` has the outputs whose types say that they are JSON."""
+    for name in version.json_outputs:
+        if name in results[0] and name not in declared:
+            refuse_label(name, columns_of(results, name), classes)
 
-    if as_strings:
-        versions.warn(
-            f"Callers get {', '.join(map(repr, as_strings))} as strings of JSON. "
-            f"To return the values themselves, push with `--json-outputs {','.join([*listed, *as_strings])}`."
-        )
-    if lengths:
-        fixed = " and ".join(f"'{name}' at {length}" for name, length in lengths.items())
-        versions.warn(
-            f"The sample has fixed the length of {fixed}, so a list of any other length will fail. "
-            f"If the length can vary, push with `--json-outputs {','.join([*listed, *as_strings, *lengths])}`."
-        )
+
+def columns_of(results: Sequence[dict[str, Any]], name: str) -> list[Any]:
+    return [outputs[name] for outputs in results if is_list(outputs.get(name))]
 
 
 def refuse_label(name: str, columns: list[Any], classes: Mapping[str, Any]) -> None:
@@ -60,9 +57,7 @@ def has_json(column: Any) -> bool:
     return is_nested(column) or may_hold_objects(column) and any(map(is_object, column))
 
 
-def doubtful_length(columns: list[Any]) -> int | None:
-    """The length of an output's lists, if only a few rows show that it is fixed. Arrays are meant to have a shape."""
-    rows = [row for column in columns for row in row_lists(column)]
-    lengths = {len(row) for row in rows}
-    are_lists = all(isinstance(row, list | tuple) for row in rows)
-    return lengths.pop() if are_lists and len(lengths) == 1 and len(rows) < ROWS_FOR_A_LENGTH else None
+def has_string_lists(column: Any) -> bool:
+    """Such lists, like tags or tokens, vary in length. Arrays are meant to have a shape."""
+    rows = row_lists(column)
+    return bool(rows) and all(isinstance(row, list | tuple) and all(isinstance(it, str) for it in row) for row in rows)

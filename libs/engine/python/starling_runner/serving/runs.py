@@ -92,6 +92,10 @@ class Runs:
                 self.order = row_order.RowOrder(self, sample, rows, answer, version)
         if self.order.restored and registered is not None:
             self.correction = self.correction or row_order.CORRECTION
+        # The last answer repeats a row of the first.
+        results = [fields for _, fields in answered[:-1]]
+        self.json_outputs += json_outputs.without_option(results, version, self.loaded.classes)
+        self.nested |= set(self.json_outputs)
         if self.loaded.keeps_json_types:
             self.output_types = output_types.types_in([fields for _, fields in answered], self.nested)
             output_types.check_sample(self.output_types)
@@ -105,9 +109,7 @@ class Runs:
             outputs = specify(self.tensors, answer, outputs, self.json_outputs)
             self.place(outputs, answer, rows)
         if registered is None and not version.precedes_a_model:
-            # The last answer repeats a row of the first.
-            results = [fields for _, fields in answered[:-1]]
-            json_outputs.check_sample(results, version.json_outputs, self.loaded.classes, self.loaded.json_outputs)
+            json_outputs.check_sample(results, version, self.loaded.classes, self.loaded.json_outputs)
         for spec in outputs:
             if spec["name"] in self.json_outputs:
                 continue

@@ -74,13 +74,13 @@ pub async fn download(
             .await?;
     output::note(&format!("{model} {} of the cluster", header.label));
 
-    // An older node does not send the signature.
     options.registered = serde_json::from_str(&header.signature_json).ok().map(Arc::new);
 
     if let Some(python) = &mut options.python {
         python.max_memory_bytes = Some(header.max_memory_bytes).filter(|bytes| *bytes > 0);
         python.declared_rows = Some(header.declared_rows).filter(|rows| *rows > 0);
         python.packages = header.packages;
+        python.output_forms.json = header.json_outputs;
     }
 
     let remote = Some(RemoteAccess { model: model.to_owned(), server: server.to_owned(), secret_file: None });

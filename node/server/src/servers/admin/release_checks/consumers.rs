@@ -168,8 +168,8 @@ impl Findings {
             let differing = with.json_outputs.iter().filter(|name| !without.json_outputs.contains(name));
             for name in differing.filter(has_output) {
                 self.errors.push(format!(
-                    "output '{name}' is in the --json-outputs of {}, and not of {}, so callers get it in another form; \
-                     give both versions the same option, or change the callers and switch with `starling route set`",
+                    "output '{name}' has JSON values in {}, and not in {}, so callers get it in another form; \
+                     release without --json-outputs and --default-settings to keep the form, or change the callers and switch with `starling route set`",
                     with.label, without.label
                 ));
             }

@@ -36,15 +36,8 @@ pub(crate) async fn inspect(
 ) -> Result<InspectVersionResponse, Status> {
     let (announced, mut upload) = push::receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
-    let Inspection { signature, classes, json_outputs, is_remote, .. } = push::inspect(
-        &node,
-        &caller,
-        announced.model.as_str(),
-        file.clone(),
-        announced.settings,
-        push::check_upload(&node)?,
-    )
-    .await?;
+    let Inspection { signature, classes, json_outputs, is_remote, .. } =
+        push::inspect_upload(&node, &caller, &announced, file.clone()).await?;
     let files = read_files(file).await?;
 
     let state = lists::state(node.running()?, false, caller.timeout).await?.state;

@@ -45,6 +45,7 @@ pub(crate) fn stream(
             declared_rows: declared_rows(&version.settings).unwrap_or_default(),
             signature_json: serde_json::to_string(&version.signature).unwrap_or_default(),
             packages: version.packages.as_deref().map(str::to_owned),
+            json_outputs: version.json_outputs.clone(),
         };
 
         let read_error = |error: std::io::Error| {

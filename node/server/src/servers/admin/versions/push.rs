@@ -16,6 +16,7 @@ use starling_domain::{
     State, Version, VersionLabel, VersionRef,
 };
 use starling_engine::bundle::{self, ENTRY_OPTION, ModelKind, OPTIONS_FILE};
+use starling_engine::json_outputs::OutputForms;
 use starling_engine::outputs::output_classes;
 use starling_engine::{EngineContext, Inspection};
 use starling_proto::admin::push_version_request::{Header, Part};
@@ -51,7 +52,7 @@ pub(super) struct PushMetadata {
 
 impl PushMetadata {
     /// The version whose callers the new one is to serve, and from which it inherits what they rely on.
-    pub(super) fn predecessor<'a>(&self, state: &'a State) -> Option<&'a Version> {
+    fn predecessor<'a>(&self, state: &'a State) -> Option<&'a Version> {
         let model = state.models.get(self.model.as_str()).filter(|_| !self.default_settings)?;
         live(model, state.routes.get(self.model.as_str())?)
     }
@@ -93,7 +94,6 @@ pub(crate) async fn push(
     let running = node.running()?;
     let (announced, mut upload) = receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
-    let settings = announced.settings;
     let Inspection {
         signature,
         notice,
@@ -105,7 +105,7 @@ pub(crate) async fn push(
         contract,
         json_outputs,
         classes,
-    } = inspect(&node, &caller, announced.model.as_str(), file, settings, check_upload(&node)?).await?;
+    } = inspect_upload(&node, &caller, &announced, file).await?;
 
     let state = running.consensus.applied().state;
     let classes = output_classes::entries_to_store(&classes);
@@ -321,10 +321,18 @@ fn supported_level(state: &State) -> FeatureLevel {
     state.members.iter().map(|member| member.max_feature_level).min().unwrap_or_default()
 }
 
-/// Returns the check of an unpacked upload. Stored versions need not pass it.
-pub(super) fn check_upload(node: &Node) -> Result<impl FnOnce(&Path) -> Result<(), Status> + use<>, Status> {
-    let level = supported_level(&node.running()?.consensus.applied().state);
-    Ok(move |folder: &Path| {
+/// Like [`inspect`] for a new version, which must pass further checks, and inherits the forms of its outputs.
+pub(super) async fn inspect_upload(
+    node: &Node,
+    caller: &Caller,
+    announced: &PushMetadata,
+    file: PathBuf,
+) -> Result<Inspection, Status> {
+    let state = node.running()?.consensus.applied().state;
+    let level = supported_level(&state);
+    let forms = announced.predecessor(&state).map(OutputForms::of).unwrap_or_default();
+    let runtime = runtime_for(node, announced.model.as_str())?.with_output_forms(forms);
+    inspect_in(runtime, node, caller, file, announced.settings, move |folder: &Path| {
         if bundle::needs_entry(folder) {
             return Err(invalid(format!(
                 "model.py would not run, because an ONNX file is next to it; push the folder with this release's \
@@ -340,6 +348,7 @@ pub(super) fn check_upload(node: &Node) -> Result<impl FnOnce(&Path) -> Result<(
         bundle::Contents::new(folder, &[])
             .map_or(Ok(()), |contents| contents.check_parts(true).map_err(invalid))
     })
+    .await
 }
 
 /// Reads the file or bundle with its engine. Returns its signature, or the reason why it is refused. `prepare` may change
@@ -352,17 +361,24 @@ pub(super) async fn inspect(
     settings: VersionSettings,
     prepare: impl FnOnce(&Path) -> Result<(), Status> + Send + 'static,
 ) -> Result<Inspection, Status> {
-    let running = node.running()?;
-    let artifacts = running.artifacts.clone();
+    inspect_in(runtime_for(node, model)?, node, caller, file, settings, prepare).await
+}
 
-    let state = running.consensus.applied().state;
-    let onnx = node
-        .onnx
-        .clone()
-        .for_cluster_at(supported_level(&state))
-        .for_model(Some(model))
-        .with_env(declared::env(&state, model));
+fn runtime_for(node: &Node, model: &str) -> Result<EngineContext, Status> {
+    let state = node.running()?.consensus.applied().state;
+    let runtime = node.onnx.clone().for_cluster_at(supported_level(&state));
+    Ok(runtime.for_model(Some(model)).with_env(declared::env(&state, model)))
+}
 
+async fn inspect_in(
+    onnx: EngineContext,
+    node: &Node,
+    caller: &Caller,
+    file: PathBuf,
+    settings: VersionSettings,
+    prepare: impl FnOnce(&Path) -> Result<(), Status> + Send + 'static,
+) -> Result<Inspection, Status> {
+    let artifacts = node.running()?.artifacts.clone();
     let code = caller.code;
     let check = move |kind: &ModelKind| pushed_kind::check(kind, &settings, code);
     let inspected = tokio::task::spawn_blocking(move || {
