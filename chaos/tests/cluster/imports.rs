@@ -45,26 +45,25 @@ async fn a_triton_repository_is_imported_and_answers_as_it_did() -> Result<()> {
 
     let (code, text) = run(&["model", "import-triton", &folder, "--dry-run"]).await?;
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("2 models with 3 versions would be imported, 0 not, 2 warnings"), "{text}");
-    let other_number = "warning: matrix: version 7 has number 1 here: ";
-    assert!(text.contains(other_number), "{text}");
+    assert!(text.contains("2 models with 3 versions would be imported, 0 not, 1 warning"), "{text}");
+    assert!(text.contains("matrix: version-7"), "{text}");
     assert!(admin.versions("").await?.is_empty(), "a dry run changes nothing");
 
     let (code, text) = run(&["model", "import-triton", &folder]).await?;
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("2 models with 3 versions imported, 0 not, 2 warnings"), "{text}");
-    assert!(text.contains(other_number), "{text}");
+    assert!(text.contains("2 models with 3 versions imported, 0 not, 1 warning"), "{text}");
+    assert!(text.contains("matrix: version-7"), "{text}");
     let warning = "digits/config.pbtxt:7: dynamic_batching.preferred_batch_size: ";
     assert!(text.contains(warning), "{text}");
     assert!(text.contains("`max_queue` and `max_queue_time` hold for digits, matrix"), "{text}");
     let digits = admin.versions("digits").await?;
     let labels: Vec<&str> = digits.iter().map(|version| version.label.as_str()).collect();
-    assert_eq!(labels, ["v1", "v2"]);
+    assert_eq!(labels, ["version-1", "version-2"]);
     let settings = digits[1].settings.context("settings")?;
     let batching = settings.batching.context("batching")?;
     assert_eq!((batching.max_batch, batching.max_queue_delay_us, settings.instances), (8, 500, 2));
     let routes = admin.routes("digits").await?;
-    assert_eq!((routes[0].weights.len(), routes[0].weights[0].version.as_str()), (1, "v2"));
+    assert_eq!((routes[0].weights.len(), routes[0].weights[0].version.as_str()), (1, "version-2"));
 
     let input = root.path().join("input.json");
     std::fs::write(&input, "[[1, 1], [2, 0]]")?;
@@ -81,7 +80,7 @@ async fn a_triton_repository_is_imported_and_answers_as_it_did() -> Result<()> {
     std::fs::write(root.path().join("torch/config.pbtxt"), "backend: \"pytorch\"\n")?;
     let (code, text) = run(&["model", "import-triton", &folder]).await?;
     assert_eq!(code, Some(1), "{text}");
-    assert!(text.contains("v2 was there already"), "{text}");
+    assert!(text.contains("version-2 was there already"), "{text}");
     assert!(
         text.contains("skipped: torch: config.pbtxt line 1: backend: 'pytorch' is another runtime"),
         "{text}"

@@ -48,6 +48,7 @@ pub use routes::{Route, RouteCommand, RouteEvent, Routes};
 
 /// A request to change the state. Each variant belongs to one aggregate.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "few commands are in memory at once")]
 pub enum Command {
     Cluster(ClusterCommand),
     Member(MemberCommand),

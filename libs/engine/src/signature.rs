@@ -10,7 +10,7 @@ use starling_domain::models::{DeviceKind, OutputClasses, TensorSpec, VersionSett
 
 use super::batching::declared_batching;
 use super::batching::row_influence::RowInfluence;
-use super::bundle::{self, ModelKind};
+use super::bundle::ModelKind;
 use super::devices::{self, Device};
 use super::gpu::gpu_options::{GpuOptions, WITHOUT_EFFECT};
 use super::named_columns::naming::{self, ColumnNaming};

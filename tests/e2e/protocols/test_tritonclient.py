@@ -1,13 +1,16 @@
 """The official Python client, unmodified, against a running node: gRPC, and REST with binary and JSON tensors."""
 
 import json
+import tempfile
 import unittest
 import urllib.error
 import urllib.request
+from pathlib import Path
 
 import numpy as np
 import tritonclient.grpc as grpcclient
 import tritonclient.http as httpclient
+from onnx_file import identity
 from tritonclient.utils import InferenceServerException
 
 from node import HANG_SECONDS, MODELS, Node
@@ -24,6 +27,12 @@ def setUpModule():
     # `digits` ends in a ZipMap, as skl2onnx exports classifiers by default.
     node.serve("digits", "v1", MODELS / "digits-v1.onnx")
     node.serve("plain", "v2", MODELS / "digits-v2.onnx")
+    with tempfile.TemporaryDirectory() as repository:
+        for number in (2, 3):
+            (folder := Path(repository, f"imported/{number}")).mkdir(parents=True)
+            (folder / "model.onnx").write_bytes(identity([("x", f"y{number}", "FP32", [-1])]))
+        (folder.parent / "config.pbtxt").write_text('backend: "onnxruntime"\nversion_policy: { all: {} }\n')
+        node.run("model", "import-triton", repository)
 
 
 class Both:
@@ -40,6 +49,24 @@ class Both:
         tensor = self.client_module.InferInput(name, list(array.shape), datatype)
         tensor.set_data_from_numpy(array)
         return tensor
+
+    def test_an_imported_model_keeps_the_numbers_of_its_versions(self):
+        def field(answer, name):
+            return answer[name] if isinstance(answer, dict) else getattr(answer, name)
+
+        rows = [self.input(np.float32([7]), name="x")]
+        self.assertEqual(list(field(self.client.get_model_metadata("imported"), "versions")), ["2", "3"])
+        for asked, number in (("2", "2"), ("3", "3"), ("", "3")):
+            result = self.client.infer("imported", rows, asked)
+            self.assertEqual(result.as_numpy(f"y{number}"), [7])
+            self.assertEqual(field(result.get_response(), "model_version"), number)
+            self.assertTrue(self.client.is_model_ready("imported", asked))
+            [output] = field(self.client.get_model_metadata("imported", asked), "outputs")
+            self.assertEqual(field(output, "name"), f"y{number}")
+        [counted] = field(self.client.get_inference_statistics("imported", "2"), "model_stats")
+        self.assertEqual(field(counted, "version"), "2")
+        self.assertEqual(node.post("/v1/models/imported/versions/2:predict", {"x": 7})[2], '{"y2":7.0}')
+        self.assertRaises(InferenceServerException, self.client.infer, "imported", rows, "1")
 
     def test_the_server_and_both_models_are_live_and_ready(self):
         self.assertTrue(self.client.is_server_live())
@@ -127,9 +154,9 @@ class Grpc(Both, unittest.TestCase):
         self.assertEqual(config.name, "plain")
         self.assertEqual(config.input[0].name, "pixels")
 
-    def test_the_index_lists_both_models(self):
+    def test_the_index_lists_all_models(self):
         index = self.client.get_model_repository_index()
-        self.assertEqual({(m.name, m.version, m.state) for m in index.models}, {("digits", "1", "READY"), ("plain", "1", "READY")})
+        self.assertEqual({(m.name, m.version, m.state) for m in index.models}, {("digits", "1", "READY"), ("plain", "1", "READY"), ("imported", "2", "READY"), ("imported", "3", "READY")})
 
     def test_statistics_count_what_was_inferred(self):
         def count():
@@ -178,9 +205,9 @@ class Rest(Both, unittest.TestCase):
     def test_the_config_names_the_input(self):
         self.assertEqual(self.client.get_model_config("plain")["input"][0]["name"], "pixels")
 
-    def test_the_index_lists_both_models(self):
+    def test_the_index_lists_all_models(self):
         index = self.client.get_model_repository_index()
-        self.assertEqual({(m["name"], m["state"]) for m in index}, {("digits", "READY"), ("plain", "READY")})
+        self.assertEqual({(m["name"], m["state"]) for m in index}, {("digits", "READY"), ("plain", "READY"), ("imported", "READY")})
 
     def test_statistics_count_what_was_inferred(self):
         def count():

@@ -22,11 +22,10 @@ pub use self::inputs::CONTENT_TYPES;
 pub(crate) use self::outputs::convert;
 pub use self::outputs::{PREDICT, is_known_output, with_other_names};
 use crate::context::RequestContext;
+use crate::routing::imported_numbers::{NUMBER_PREFIX, is_number, number_in};
 use crate::routing::router::Routed;
 use crate::routing::routing_table::{RoutedModel, RoutedVersion};
 
-/// A label cannot be a number, so MLServer's version `7` has the label `version-7`.
-const NUMBER_PREFIX: &str = "version-";
 /// The remote version that stands for the version `LABEL` of a running MLServer has this prefix before `LABEL`.
 pub const REMOTE_PREFIX: &str = "mlserver-";
 
@@ -52,8 +51,11 @@ pub(crate) fn default_output<'a>(
     context: &RequestContext<'_>,
 ) -> Option<&'a str> {
     let output = model.declared.mlserver_output.as_deref()?;
-    let is_switched_off = request.parameters.get(MLSERVER).is_some_and(|it| *it != InferParameter::TRUE);
-    (context.as_sent.is_protocol_call && !is_switched_off).then_some(output)
+    (context.as_sent.is_protocol_call && !is_switched_off(request)).then_some(output)
+}
+
+fn is_switched_off(request: &ModelInferRequest) -> bool {
+    request.parameters.get(MLSERVER).is_some_and(|it| *it != InferParameter::TRUE)
 }
 
 /// Gives a request the versions, inputs and outputs that a model has without the setting.
@@ -145,15 +147,25 @@ pub(crate) enum Refusal {
 
 const KEEP_RUNTIMES: &str = "`starling model import-mlserver --keep-runtimes` runs MLServer's own code";
 
-/// The label for MLServer's name of a version.
+/// The label for MLServer's or Triton's name of a version.
 pub fn label_of(version: &str) -> Cow<'_, str> {
     if is_number(version) { format!("{NUMBER_PREFIX}{version}").into() } else { version.into() }
+}
+
+/// Whether a number in this request is that of an imported version, and so never an ordinal.
+pub(crate) fn uses_imported_numbers(model: &RoutedModel, request: &ModelInferRequest) -> bool {
+    model.has_imported_numbers && !is_switched_off(request)
+}
+
+/// Like [`version_meant`], for a request to which MLServer's conventions do not apply.
+pub(crate) fn imported_label<'a>(model: &RoutedModel, version: &'a str) -> Cow<'a, str> {
+    if model.has_imported_numbers { label_of(version) } else { version.into() }
 }
 
 /// The version that a caller of this model means. Empty if the route decides.
 pub(crate) fn version_meant<'a>(model: &RoutedModel, version: &'a str) -> Cow<'a, str> {
     if model.declared.mlserver_output.is_none() {
-        return version.into();
+        return imported_label(model, version);
     }
 
     // While MLServer still answers for a version, requests that name it must reach MLServer and its shadow.
@@ -164,18 +176,14 @@ pub(crate) fn version_meant<'a>(model: &RoutedModel, version: &'a str) -> Cow<'a
 
 /// The name of a version in the protocol's responses.
 pub(crate) fn version_shown(model: &RoutedModel, version: &RoutedVersion) -> String {
-    if model.declared.mlserver_output.is_none() {
+    if model.declared.mlserver_output.is_none() && !model.has_imported_numbers {
         return version.ordinal_text.clone();
     }
     let label = version.version.label.as_str();
-    label.strip_prefix(NUMBER_PREFIX).filter(|rest| is_number(rest)).unwrap_or(label).to_owned()
+    number_in(label).unwrap_or(label).to_owned()
 }
 
 /// A spelling of a label or an ordinal that means the same with and without the setting: `+2` for the ordinal 2.
 pub fn unambiguous(version: &str) -> String {
     if is_number(version) { format!("+{version}") } else { version.to_owned() }
-}
-
-fn is_number(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }

@@ -1,5 +1,6 @@
 //! Queries for model metadata: signatures, configuration, statistics and readiness.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -102,6 +103,18 @@ impl Inference {
         self.inner.reports.traffic.requests.assignment_counts.take()
     }
 
+    /// The label or ordinal that a caller's `version` means outside MLServer's conventions.
+    pub fn version_meant<'a>(&self, model: &str, version: &'a str) -> Cow<'a, str> {
+        if version.is_empty() {
+            return version.into();
+        }
+        self.inner
+            .routing
+            .table()
+            .model(model)
+            .map_or_else(|| version.into(), |it| mlserver::imported_label(it, version))
+    }
+
     /// Whether requests to the model can name a prompt. Its metadata does not show that.
     pub fn has_prompts(&self, model: &str) -> Result<bool, InferError> {
         self.inner.look_up(|table| {
@@ -146,8 +159,9 @@ impl Inference {
         version: &str,
         min_epoch: Option<u64>,
     ) -> Result<Arc<RequestSchema>, InferError> {
+        let schema = || self.request_schema(model, &self.version_meant(model, version));
         if min_epoch.is_none()
-            && let Ok(schema) = self.request_schema(model, version)
+            && let Ok(schema) = schema()
         {
             return Ok(schema);
         }
@@ -155,10 +169,10 @@ impl Inference {
             if let Some(epoch) = min_epoch {
                 self.inner.wait_for_epoch(epoch, None).await?;
             }
-            if self.request_schema(model, version).is_err() {
+            if schema().is_err() {
                 self.inner.wait_until_caught_up(None).await?;
             }
-            self.request_schema(model, version)
+            schema()
         };
         // Boxed, because every request holds space for the largest of its futures.
         Box::pin(after_waiting).await.inspect_err(|error| self.inner.metrics.refused(error))
@@ -172,6 +186,7 @@ impl Inference {
 
     /// The signature in Triton's format.
     pub fn model_config(&self, model: &str, version: &str) -> Result<ModelConfigResponse, InferError> {
+        let version = &self.version_meant(model, version);
         self.inner.look_up(|table| {
             let (model, version) = find_model_version(table, model, version)?;
             let instances_here = self.inner.local.get(version.id).map(|loaded| loaded.instances());
@@ -188,9 +203,17 @@ impl Inference {
         version: &str,
     ) -> Result<ModelStatisticsResponse, InferError> {
         let inner = &*self.inner;
-        let version_statistics = |version: &Arc<RoutedVersion>| match inner.local.get(version.id) {
-            Some(loaded) => loaded.statistics(),
-            None => empty_statistics(version),
+        let version = &*self.version_meant(model, version);
+        let table = inner.routing.table();
+        let version_statistics = |version: &Arc<RoutedVersion>| {
+            let counted =
+                inner.local.get(version.id).map_or_else(|| empty_statistics(version), |it| it.statistics());
+            match table.model(&counted.name).filter(|model| model.has_imported_numbers) {
+                Some(model) => {
+                    ModelStatistics { version: mlserver::version_shown(model, version), ..counted }
+                }
+                None => counted,
+            }
         };
         let is_loaded = |version: &&Arc<RoutedVersion>| inner.local.get(version.id).is_some();
         let model_stats = inner.look_up(|table| {

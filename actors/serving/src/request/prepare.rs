@@ -15,7 +15,7 @@ use super::serve::InferenceInner;
 use crate::context::{RequestContext, RunContext, RunFacts};
 use crate::explanations::PendingExplanation;
 use crate::lookups::{FetchedRow, FilledRequest, LookupRecord};
-use crate::mlserver::{Call, JsonBody};
+use crate::mlserver::{self, Call, JsonBody};
 use crate::request_schema::recent_fields::SentFields;
 use crate::routing::router::Routed;
 use crate::scheduling::admission::AdmissionPermit;
@@ -44,6 +44,8 @@ pub(super) struct Prepared {
     pub copies: Option<Box<PendingCopies>>,
     /// Whether the request follows MLServer's conventions.
     pub is_for_mlserver: bool,
+    /// Whether the response names its version by the number from an import.
+    pub shows_imported_number: bool,
     /// The caller's names of the inputs that these conventions have renamed.
     pub input_sources: Option<Arc<str>>,
 }
@@ -159,6 +161,8 @@ impl Prepared {
     ) -> Result<Self, InferError> {
         let call = Call::begin(request, context, routed, json);
         let mut prepared = Self::before_lookups(request, context, routed)?;
+        prepared.shows_imported_number =
+            context.as_sent.is_protocol_call && mlserver::uses_imported_numbers(&routed.model, request);
         match call {
             Some(Call { message, input_sources }) => {
                 prepared.facts.body = Some(Box::new(message));
@@ -215,6 +219,7 @@ impl Prepared {
             copies: _,
             // The conventions do not apply to streams.
             is_for_mlserver: _,
+            shows_imported_number: _,
             input_sources: _,
         } = self;
         !has_listed_outputs

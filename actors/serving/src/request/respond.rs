@@ -37,6 +37,7 @@ impl InferenceInner {
             explanation,
             mut copies,
             is_for_mlserver,
+            shows_imported_number,
             input_sources: _,
         } = prepared;
 
@@ -109,6 +110,9 @@ impl InferenceInner {
             Some(message) if is_for_mlserver => {
                 response.model_version = mlserver::version_shown(&routed.model, version);
                 mlserver::finish(&message, &version.version.signature, &mut response, &mut reply)?;
+            }
+            _ if shows_imported_number => {
+                response.model_version = mlserver::version_shown(&routed.model, version)
             }
             _ => response.model_version.clone_from(&version.ordinal_text),
         }

@@ -65,8 +65,10 @@ impl InferenceInner {
         let table = self.routing.table();
         let names_version = !request.model_version.is_empty();
         let model = names_version.then(|| table.model(&request.model_name)).flatten();
-        let version = match model.filter(|model| mlserver::default_output(model, request, context).is_some())
-        {
+        let version = match model.filter(|model| {
+            mlserver::uses_imported_numbers(model, request)
+                || mlserver::default_output(model, request, context).is_some()
+        }) {
             Some(model) => mlserver::version_meant(model, &request.model_version),
             None => request.model_version.as_str().into(),
         };

@@ -3,6 +3,7 @@
 pub(crate) mod catching_up;
 pub mod decision_ids;
 pub mod idle_time;
+pub(crate) mod imported_numbers;
 pub mod lease;
 pub mod routed_rollout;
 pub mod routed_rules;

@@ -12,6 +12,7 @@ use starling_engine::VersionKey;
 use starling_engine::outputs::score::Score;
 
 use super::idle_time::idle_time;
+use super::imported_numbers::number_in;
 use super::lease::Lease;
 use super::routed_rollout::RoutedRollout;
 use super::routed_rules::{KnownConditions, RoutedRule, RoutedShadow};
@@ -109,6 +110,8 @@ pub struct RoutedModel {
     pub schema: Arc<RequestSchema>,
     /// Request fields that are declared in applied configuration documents, in addition to the model's inputs.
     pub declared: DeclaredFields,
+    /// Whether a version has a label such as `version-3` from an import, and the model has no setting `mlserver`.
+    pub(crate) has_imported_numbers: bool,
     pub(crate) recent_fields: Arc<RecentFields>,
     by_ordinal: HashMap<Ordinal, Arc<RoutedVersion>>,
     by_label: HashMap<String, Arc<RoutedVersion>>,
@@ -175,6 +178,8 @@ impl RoutedModel {
             rules: Vec::new(),
             shadows: Vec::new(),
             schema,
+            has_imported_numbers: declared.mlserver_output.is_none()
+                && model.versions.values().any(|version| number_in(version.label.as_str()).is_some()),
             declared,
             recent_fields: same_model
                 .map_or_else(Arc::default, |previous| Arc::clone(&previous.recent_fields)),

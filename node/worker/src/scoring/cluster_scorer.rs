@@ -197,7 +197,7 @@ impl ClusterScorer {
     /// Adds the model and the parameters for its route to the request of a message with this key.
     pub(super) fn address(&self, request: &mut ModelInferRequest, key: Option<&[u8]>) {
         request.model_name.clone_from(&self.model);
-        request.model_version.clone_from(&self.version);
+        request.model_version = starling_serving::mlserver::unambiguous(&self.version);
         request.parameters.insert(COUNT_WITH.to_owned(), InferParameter::text(self.group.clone()));
         // The stream decides how long a response may take, not the message.
         request.parameters.remove("timeout");

@@ -133,7 +133,8 @@ where
     let mut json = None;
     let DecodedBody { mut request, form } = match (json_bytes, upload) {
         (Some(0), _) => {
-            let metadata = inference.model_metadata(&target.model, &unambiguous(&target.version))?;
+            let version = unambiguous(&inference.version_meant(&target.model, &target.version));
+            let metadata = inference.model_metadata(&target.model, &version)?;
             decode_raw(body, &metadata.inputs)?
         }
         (_, Some(upload)) => {

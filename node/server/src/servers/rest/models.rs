@@ -53,6 +53,7 @@ pub(super) async fn retrieve(
         let text = format!("there is no model '{model}'; GET /v1/models lists the models");
         return Err(RestError::new(StatusCode::NOT_FOUND, text).in_object());
     }
+    let version = running.inference.version_meant(&model, &version);
     let ready =
         match running.inference.model_ready(&model, &starling_serving::mlserver::unambiguous(&version)) {
             Err(error) if !version.is_empty() => return Err(RestError::from(error).in_object()),
@@ -104,7 +105,8 @@ pub(super) async fn bentoml_schema(
     State(node): State<Arc<Node>>,
     target: ModelPath,
 ) -> Result<Response, RestError> {
-    let schema = inference(&node)?.request_schema(&target.model, &target.version)?;
+    let schema = inference(&node)?
+        .request_schema(&target.model, &inference(&node)?.version_meant(&target.model, &target.version))?;
     let Some(route) = schema.contract(schema.ordinal).and_then(|contract| contract.bentoml_route.as_ref())
     else {
         let text =

@@ -7,7 +7,7 @@ use similar::TextDiff;
 use starling_api::client::connection::{Channel, new_request_id};
 use starling_proto::admin::resources_client::ResourcesClient;
 use starling_proto::admin::{PutResourceRequest, Resource};
-use starling_resources::{Document, Kind, stored_form};
+use starling_resources::{Document, stored_form};
 use tonic::Status;
 
 use crate::resource::{all, resources};

@@ -78,10 +78,7 @@ pub async fn run(server: &str, args: ImportTritonArgs) -> Result<(), CliError> {
 
         let pushed = match &mut client {
             Some(client) => push(client, candidate, plan, args.timeout, &mut summary.warnings).await,
-            None => {
-                summary.warnings += warn_of_renumbering(candidate, plan);
-                Ok(())
-            }
+            None => Ok(()),
         };
 
         match pushed {
@@ -147,33 +144,7 @@ fn warn(candidate: &Candidate, plan: &ImportPlan) -> usize {
     plan.mapped.notes.len()
 }
 
-/// Warns of versions whose ordinal in Starling would differ from their number in Triton, and counts the warnings.
-/// It is for dry runs, which do not contact the cluster, so it assumes that the model is new.
-fn warn_of_renumbering(candidate: &Candidate, plan: &ImportPlan) -> usize {
-    let numbered = (1..).zip(&plan.versions);
-    numbered.map(|(ordinal, version)| warn_if_renumbered(&candidate.name, version.number, ordinal)).sum()
-}
-
-fn warn_if_renumbered(model: &str, number: u64, ordinal: u64) -> usize {
-    let warning = renumbering_warning(number, ordinal);
-    if let Some(warning) = &warning {
-        output::note(&format!("warning: {model}: {warning}"));
-    }
-    usize::from(warning.is_some())
-}
-
-/// Starling numbers versions in the order of their upload, so the numbers differ if Triton's have gaps.
-fn renumbering_warning(number: u64, ordinal: u64) -> Option<String> {
-    let label = label(number);
-    (number != ordinal).then(|| {
-        format!(
-            "version {number} has number {ordinal} here: clients that request model_version \"{number}\" \
-             must request \"{label}\" instead, or they get another version or none"
-        )
-    })
-}
-
-/// Returns a line such as `digits: v1, v3; maxBatch 8, oversize refuse; left out by its version policy: 2`.
+/// Returns a line such as `digits: version-1, version-3; maxBatch 8, oversize refuse; left out by its version policy: 2`.
 fn describe(candidate: &Candidate, plan: &ImportPlan) -> String {
     let labels: Vec<String> = plan.versions.iter().map(|version| label(version.number)).collect();
     let mut text = format!("{}: {}", candidate.name, labels.join(", "));
@@ -188,9 +159,9 @@ fn describe(candidate: &Candidate, plan: &ImportPlan) -> String {
     text
 }
 
-/// A label cannot consist of digits only, because those are ordinals.
+/// With such labels, a client's number means the version that it meant in Triton.
 fn label(number: u64) -> String {
-    format!("v{number}")
+    starling_serving::mlserver::label_of(&number.to_string()).into_owned()
 }
 
 async fn push(
@@ -212,7 +183,6 @@ async fn push(
         wait_until_ready(client, name, &label, timeout).await?;
         let done = if answer.changed { "is ready" } else { "was there already and is ready" };
         output::print_done(&format!("  {label} {done}"))?;
-        *warnings += warn_if_renumbered(name, version.number, answer.ordinal);
     }
     // If the import brought nothing new, the route stays as it is, because somebody may have changed it
     // since.
@@ -298,13 +268,5 @@ mod tests {
         assert_eq!(notes.len(), 2, "{notes:?}");
         assert!(notes[0].ends_with("`max_queue_time` hold for plain"), "{notes:?}");
         assert!(notes[1].ends_with("check the clients of no_default, no_override, plain"), "{notes:?}");
-    }
-
-    #[test]
-    fn a_version_that_gets_another_number_is_named_with_its_label() {
-        assert_eq!(renumbering_warning(1, 1), None);
-        let warning = renumbering_warning(3, 2).unwrap_or_default();
-        assert!(warning.starts_with("version 3 has number 2 here"), "{warning}");
-        assert!(warning.contains("model_version \"3\" must request \"v3\" instead"), "{warning}");
     }
 }

@@ -44,9 +44,10 @@ struct Outputs<'a> {
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// Errors: settings that select a column by position, although its class has moved in the new version, and
-    /// outputs that are JSON values in only one of the versions.
-    errors: Vec<String>,
+    /// Settings that select a column by position, although its class has moved in the new version.
+    pub(super) errors: Vec<String>,
+    /// Outputs that are JSON values in only one of the versions. They stop a rollout, but not a route.
+    changed_forms: Vec<String>,
     warnings: Vec<String>,
 }
 
@@ -59,8 +60,9 @@ pub(crate) fn check_rollout(
     let Some((model, versions)) = versions_to_check(state, command) else { return Ok(None) };
     // The first version is the one that has the traffic now.
     let findings = find(running, state, model, versions[0], &versions[1..]);
-    if !findings.errors.is_empty() {
-        return Err(Status::invalid_argument(findings.errors.join("; ")));
+    let refusals = [&findings.errors[..], &findings.changed_forms].concat();
+    if !refusals.is_empty() {
+        return Err(Status::invalid_argument(refusals.join("; ")));
     }
     Ok(findings.into_notice())
 }
@@ -146,7 +148,8 @@ impl<'a> Outputs<'a> {
 
 impl Findings {
     pub(super) fn into_notice(self) -> Option<String> {
-        Some([self.errors, self.warnings].concat().join("; ")).filter(|notice| !notice.is_empty())
+        Some([self.errors, self.changed_forms, self.warnings].concat().join("; "))
+            .filter(|notice| !notice.is_empty())
     }
 
     fn compare(&mut self, old: Outputs<'_>, new: Outputs<'_>, consumers: &Consumers) {
@@ -167,7 +170,7 @@ impl Findings {
             let has_output = |name: &&String| without.specs.iter().any(|spec| spec.name == **name);
             let differing = with.json_outputs.iter().filter(|name| !without.json_outputs.contains(name));
             for name in differing.filter(has_output) {
-                self.errors.push(format!(
+                self.changed_forms.push(format!(
                     "output '{name}' has JSON values in {}, and not in {}, so callers get it in another form; \
                      release without --json-outputs and --default-settings to keep the form, or change the callers and switch with `starling route set`",
                     with.label, without.label

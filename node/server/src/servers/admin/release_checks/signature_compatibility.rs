@@ -66,10 +66,27 @@ pub(crate) async fn check(
                 }
             }
 
-            // Effects on consumers of the model's outputs cause only a warning, so that no rollback is blocked.
-            let consumer_notice = live.and_then(|live| {
-                consumers::find(running, &state, known, live, &weighted_versions).into_notice()
-            });
+            let mut consumer_notice = None;
+            if let Some(live) = live {
+                let has_weight = |version: &Version| {
+                    route
+                        .iter()
+                        .flat_map(|it| &it.weights)
+                        .any(|(it, weight)| *it == version.ordinal && weight.get() > 0)
+                };
+                // No rollback is blocked, and neither is a change of the weights of versions that already serve.
+                let is_new = |it: &&Version| it.ordinal > live.ordinal && !has_weight(it);
+                let new = Vec::from_iter(weighted_versions.iter().copied().filter(is_new));
+                let errors = consumers::find(running, &state, known, live, &new).errors;
+                if !force && !errors.is_empty() {
+                    return Err(Status::failed_precondition(format!(
+                        "{}; --force sets the route anyway",
+                        errors.join("; ")
+                    )));
+                }
+                consumer_notice =
+                    consumers::find(running, &state, known, live, &weighted_versions).into_notice();
+            }
             Ok(joined(joined(change, consumer_notice), embedding_mix::warning(weighted_versions)))
         }
         RouteCommand::Configure { model, shadows: Some(shadows), .. } => {

@@ -3,7 +3,7 @@
 
 use starling_api::signature_diff::differences;
 use starling_domain::codec::FEATURE_LEVEL_MIN;
-use starling_domain::models::{OutputClasses, VersionSettings};
+use starling_domain::models::VersionSettings;
 use starling_domain::rollouts::conflict_at;
 use starling_domain::{
     Command, Model, ModelCommand, ModelName, Phase, RolloutCommand, Signature, State, Version, VersionLabel,
