@@ -11,10 +11,13 @@ import pytest
 import xgboost
 from sklearn.compose import make_column_transformer
 from sklearn.decomposition import PCA
+from sklearn.ensemble import HistGradientBoostingRegressor, RandomForestRegressor
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import Ridge
+from sklearn.model_selection import GridSearchCV
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import (
+    FunctionTransformer,
     MaxAbsScaler,
     MinMaxScaler,
     Normalizer,
@@ -90,12 +93,41 @@ class TrainingTypes(TrainingTest):
         for table in (single.astype("Float32"), single.astype("float64"), single.to_numpy("float64")):
             self.assert_exact(boosted(MinMaxScaler()).fit(table, TARGET), table)
 
-    def test_the_push_warns_if_only_the_precision_is_unknown(self):
-        said = self.pushed(self.saved(boosted(StandardScaler()).fit(SINGLE[["age", "visits"]], TARGET)))
-        self.assertRegex(said, "whether 'age', 'visits' had float32 or float64 in training.* a sample in Parquet")
-        table = SINGLE[["age", "visits"]].assign(latitude=(52.5 + SINGLE.age.round() / 100).astype("float32"))
-        for step, columns in [(StandardScaler(), ["latitude"]), (Normalizer(), ["latitude", "visits"])]:
-            self.assertIn("had float32 or float64", self.pushed(self.saved(boosted(step).fit(table[columns], TARGET))))
+    def test_the_thresholds_of_trees_show_the_precision(self):
+        integers = {"age": "int64", "visits": "int64"}
+        logarithm = FunctionTransformer(np.log1p)
+        branches = make_column_transformer((StandardScaler(), ["age"]), remainder=StandardScaler())
+        forest = RandomForestRegressor(5, random_state=0)
+        cases = {
+            "float32": (boosted(StandardScaler()), SINGLE),
+            "float64": (boosted(StandardScaler()), WIDE),
+            "matrix": (boosted(StandardScaler()), SINGLE.to_numpy()),
+            "integers in float32": (boosted(StandardScaler()), SINGLE[list(integers)]),
+            "integers": (boosted(StandardScaler()), WIDE[list(integers)].astype(integers)),
+            "next to int64": (boosted(StandardScaler()), SINGLE.astype(integers)),
+            "a type for each branch": (boosted(branches), WIDE.astype({"age": "float32"})),
+            "logarithm": (boosted(logarithm, StandardScaler()), SINGLE),
+            "logarithm next to int64": (boosted(logarithm, StandardScaler()), SINGLE.astype(integers)),
+            "forest": (make_pipeline(StandardScaler(), forest), SINGLE),
+            "search": (GridSearchCV(boosted(StandardScaler()), {}, cv=2), SINGLE),
+            "histogram": (make_pipeline(StandardScaler(), HistGradientBoostingRegressor(max_iter=9)), SINGLE),
+        }
+        for name, (model, table) in cases.items():
+            with self.subTest(name):
+                self.assert_exact(model.fit(table, TARGET), table, is_native="logarithm" not in name)
+
+    def test_a_push_is_refused_until_training_rows_show_the_precision(self):
+        # The trees of the second model were trained in one precision, and then continued in the other.
+        mixtures, both = boosted(Normalizer()), boosted(StandardScaler()).fit(WIDE, TARGET)
+        both[-1].fit(both[0].transform(SINGLE), -TARGET, xgb_model=both[-1].get_booster())
+        table = SINGLE.assign(latitude=(52.5 + SINGLE.age / 100).astype("float32"))
+        for model, rows, reason in [(mixtures.fit(table, TARGET), table, "only training rows"), (both, SINGLE, "both")]:
+            folder, sample = self.saved(model), self.folder / "rows.parquet"
+            refusal = " ".join(self.node.attempt("model", "push", folder.name, folder).stderr.split())
+            self.assertRegex(refusal, f"'age', 'stars'.* had float32 or float64 .*{reason}.*`--sample rows.parquet`$")
+            pd.DataFrame(rows[:200]).to_parquet(sample)
+            self.pushed(folder, "--sample", sample)
+            self.assert_close(self.predicted(folder.name, rows), {"output": model.predict(rows)})
 
     def test_a_null_is_the_missing_value_of_the_training_table(self):
         words, flags = np.where(WIDE.age > 35, "old", "young").tolist(), (WIDE.stars > 2).tolist()

@@ -69,7 +69,7 @@ class TrainingTest(NativeTest):
             sample.to_parquet(folder / "sample.parquet")
         said = self.pushed(folder)
         self.assertEqual("native engine (equal to" in said, is_native, said)
-        self.assertNotRegex(said, "float32|no request|learned")
+        self.assertNotRegex(said, "had float32|no request|learned")
         self.assert_close(self.predicted(folder.name, table), expected)
         if is_native and hasattr(table, "columns"):
             rows = self.folder / "rows.ndjson"

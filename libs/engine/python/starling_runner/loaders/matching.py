@@ -4,6 +4,7 @@ import contextlib
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy
@@ -12,10 +13,11 @@ from ..errors import NotServable
 from ..loaded import Call, Loaded, Version
 from ..serving import answers, arrays
 from ..serving.forms import Alone
-from . import absent_keys, precision_trial, sample_gaps, samples
+from . import absent_keys, sample_gaps, samples
 from .categories import translation
 from .features import Estimator, Feature, feature_order, listed, narrowed_matrix, preparation, same_name
 from .independence import package_of
+from .precision_trial import PrecisionTrial
 from .training_types import trained_as
 
 # What a model gets in the columns that it drops. Some wrappers would refuse NaN.
@@ -86,7 +88,11 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         trial = Trial([base.predict, *base.scores.values()], sample, samples.read(lambda *_: True), estimator.hints())
         trial.run(unknown)
         sample, notes, optional = trial.sample, notes + trial.warnings, optional | set(trial.optional)
-    notes += precision_trial.warnings_about(estimator.model, base.predict, sample, by_label)
+    if estimator.takes == "table":
+        tried = replace(base, samples=[sample])
+        by_label = PrecisionTrial(estimator.model, tried, by_label, arranged).decided(version)
+        prepare = arranged(by_label)
+        base = calling(unprepared, prepare)
     notes += sample_gaps.rare_label_warnings(estimator.model, base.predict, sample)
     if any(feature.is_narrow for feature in by_label.values()):
         wide = {label: replace(feature, dtype=None) for label, feature in by_label.items()}
@@ -137,14 +143,16 @@ def for_matrix(base: Loaded, estimator: Estimator, version: Version, sample: Any
     features = trained_as(estimator.described()) if is_numeric and sample.shape[1:] == (len(estimator.names),) else []
     # The columns of a matrix have one type, so one of them shows it for all.
     dtype = next((feature.dtype for feature in features if feature.is_narrow), None)
-    by_place = {place: replace(feature, dtype=dtype) for place, feature in enumerate(features) if dtype}
+    by_place = {place: replace(feature, dtype=dtype) for place, feature in enumerate(features)}
+    # No sample can state the type of a previous step's output. One of float32 makes requests float32.
+    if not version.follows_a_model and sample.dtype != "float32":
+        tried = replace(base, samples=[sample])
+        trial = PrecisionTrial(estimator.model, tried, by_place, lambda typed: partial(narrowed_matrix, features=typed))
+        by_place = trial.decided(version)
+    by_place = {place: feature for place, feature in by_place.items() if feature.is_narrow}
     base = replace(base, correction=base.correction or in_place(estimator, version, sample))
     if by_place:
         base = with_output_types_of(base, calling(base, lambda rows: narrowed_matrix(rows, by_place)), sample)
-    # No sample can state the type of a previous step's output.
-    if not version.follows_a_model:
-        doubts = precision_trial.warnings_about_matrix(estimator.model, base.predict, sample, features)
-        base = replace(base, warnings=[*base.warnings, *doubts])
     return replace(
         base,
         samples=[sample],
