@@ -63,9 +63,6 @@ def fitted(seed):
         # Under pandas 3, `RareLabelEncoder` behind an imputer fails on a column of objects that has only NaN.
         table = table[chance.sample(list(table), table.shape[1])].infer_objects()
         model = make_pipeline(*map(clone, drawn_steps(seed, chance)))
-        if "rarelabelencoder" in model.named_steps:
-            # It takes None for a rare label and stores no sign of that, so a null reaches it as NaN.
-            table["plan"] = table.plan.mask(table.plan.isna(), np.nan)
         try:
             return model.fit(table, BINARY), table
         except (TypeError, ValueError):

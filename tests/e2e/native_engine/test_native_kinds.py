@@ -207,18 +207,6 @@ class Steps(KindTest):
         ]:
             self.assert_step_stays_in_python(table[["price", "tax"]], [step], reason)
 
-    def test_a_push_warns_if_a_rare_label_encoder_may_have_grouped_none(self):
-        table = MIXED[["visits"]].assign(plan=MIXED.plan.astype(object).where(MIXED.plan.notna(), None))
-        rare = encoding.RareLabelEncoder(n_categories=2, missing_values="ignore")
-        imputer = imputation.CategoricalImputer()
-        for steps, warns in [((rare, imputer), True), ((imputer, rare), False)]:
-            model = pipeline.make_pipeline(*steps, encoding.OneHotEncoder(), linear_model.Ridge()).fit(table, BINARY)
-            folder = self.saved(model, table.head())
-            done = self.node.attempt("model", "push", folder.name, folder)
-            printed = " ".join((done.stdout + done.stderr).split())
-            self.assertEqual(done.returncode, 0, printed)
-            self.assertEqual("in 'plan' reaches the RareLabelEncoder as NaN" in printed, warns, printed)
-
     def test_a_rare_label_encoder_gets_none_if_the_sample_shows_that(self):
         table = pd.DataFrame({"plan": ["a", "b", None, "a", "b"] * 8 + ["c"]}, dtype=object)
         dtypes = {"plan": {"dtype": "object", "has_none": True}, "visits": {"dtype": "float64"}}

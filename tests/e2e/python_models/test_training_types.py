@@ -2,13 +2,20 @@
 
 import datetime
 import decimal
+import importlib
+import itertools
 import json
+import sys
 import unittest
 
+import category_encoders
 import numpy as np
 import pandas as pd
 import pytest
 import xgboost
+from feature_engine.encoding import MeanEncoder, RareLabelEncoder
+from feature_engine.imputation import CategoricalImputer
+from sklearn.base import clone
 from sklearn.compose import make_column_transformer
 from sklearn.decomposition import PCA
 from sklearn.ensemble import HistGradientBoostingRegressor, RandomForestRegressor
@@ -28,6 +35,11 @@ from sklearn.preprocessing import (
 )
 from training_cases import HAS_GAP, SINGLE, TARGET, WIDE, TrainingTest
 
+from node import BINARY, ROOT
+
+sys.path.append(str(ROOT / "clients/python"))
+starling = importlib.import_module("starling_client")
+
 pytestmark = pytest.mark.long
 
 
@@ -39,7 +51,18 @@ def objects(values, missing):
     return pd.Series([missing if gap else value for value, gap in zip(values, HAS_GAP, strict=True)], dtype=object)
 
 
+def plans(missing):
+    labels = np.select([WIDE.age > 77, WIDE.age > 35], ["staff", "old"], "young")
+    return pd.DataFrame({"plan": objects(labels.tolist(), missing)})
+
+
+def rare_labels(n_categories=2):
+    return RareLabelEncoder(tol=0.1, n_categories=n_categories, missing_values="ignore")
+
+
 class TrainingTypes(TrainingTest):
+    libraries = (*TrainingTest.libraries, "category_encoders", "feature_engine.encoding")
+
     def test_steps_that_store_float32_get_float32(self):
         table = SINGLE.assign(marked=SINGLE.stars.mask(HAS_GAP, -99.9), spread=SINGLE.age, share=SINGLE.stars)
         table["age"] = table.age.mask(HAS_GAP)
@@ -169,6 +192,34 @@ class TrainingTypes(TrainingTest):
                 self.assert_close(self.predicted(folder.name, table), {"output": expected})
                 self.assert_close(self.predicted(folder.name, gap), {"output": expected[HAS_GAP][:1]})
 
+    def test_a_rare_label_encoder_gets_the_missing_value_that_later_steps_show(self):
+        one_hot, constant = OneHotEncoder(handle_unknown="ignore"), SimpleImputer(strategy="constant")
+        cases = {
+            "encoder": [rare_labels(), one_hot],
+            "few labels": [rare_labels(n_categories=10), one_hot],
+            "earlier imputer": [clone(constant).set_output(transform="pandas"), rare_labels(), one_hot],
+            "branch": [rare_labels(), make_column_transformer((make_pipeline(constant, one_hot), ["plan"]))],
+            "feature-engine": [rare_labels(), CategoricalImputer(), MeanEncoder()],
+            "category_encoders": [rare_labels(), category_encoders.TargetEncoder()],
+        }
+        for (name, steps), missing in itertools.product(cases.items(), (None, np.nan)):
+            with self.subTest(name, missing=missing):
+                table = plans(missing)
+                model = make_pipeline(*steps, Ridge()).fit(table, TARGET + 5 * HAS_GAP)
+                folder = self.saved(model, None if name == "encoder" else table.head())
+                self.pushed(folder)
+                self.assert_close(self.predicted(folder.name, table), {"output": model.predict(table)})
+
+    def test_a_rare_label_encoder_is_refused_until_the_client_states_the_missing_value(self):
+        for missing in (None, np.nan):
+            table, imputer = plans(missing), CategoricalImputer("frequent")
+            model = make_pipeline(rare_labels(), imputer, OneHotEncoder(), Ridge()).fit(table, TARGET + 5 * HAS_GAP)
+            folder = self.saved(model, table)
+            refusal = " ".join(self.node.attempt("model", "push", folder.name, folder).stderr.split())
+            self.assertRegex(refusal, r"None and NaN in 'plan' .*`cluster.push\(NAME, model, sample=rows\)`$")
+            starling.connect(self.node.grpc, binary=BINARY).push(folder.name, model, sample=table)
+            self.assert_close(self.predicted(folder.name, table), {"output": model.predict(table)})
+
     def test_a_request_reaches_categories_that_are_neither_text_nor_numbers(self):
         turn = (WIDE.visits % 3).astype(int)
         table = pd.DataFrame(
@@ -194,7 +245,7 @@ class TrainingTypes(TrainingTest):
         self.assertIn("the categories that it has learned in 'code' than", said)
         self.assertNotIn("equal to", said)
 
-    def test_a_model_py_keeps_the_none_of_its_sample_and_warns_if_that_matters(self):
+    def test_a_model_py_keeps_the_none_of_its_sample(self):
         folder = self.saved(None)
         (folder / "model.py").write_text(
             "import pandas\n"
@@ -202,7 +253,7 @@ class TrainingTypes(TrainingTest):
             "def predict(rows):\n"
             "    return [repr(plan) for plan in rows['plan']]\n"
         )
-        self.assertIn("the sample has None in 'plan', so", self.pushed(folder))
+        self.pushed(folder)
         rows = pd.DataFrame({"plan": ["pro", None], "note": "a"})
         self.assertEqual(self.predicted(folder.name, rows), {"output": ["'pro'", "None"]})
 

@@ -12,11 +12,8 @@ from native_cases import NativeTest
 from runner_package import RUNNER
 
 SEEDS = range(int(os.environ.get("FIRST_SEED", "0")), int(os.environ.get("END_SEED", "60")))
-# For a step that distinguishes None from NaN, a column whose type no step states, and a model that stays in Python.
-WARNINGS = (
-    "reaches the RareLabelEncoder as NaN",
-    "as numbers or as text, and it gets numbers",
-)
+# For a column whose type no step states, and a model that stays in Python.
+WARNINGS = ("as numbers or as text, and it gets numbers",)
 
 
 class Drawn(NativeTest):

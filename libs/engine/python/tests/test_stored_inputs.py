@@ -7,8 +7,11 @@ import pandas as pd
 import pytest
 import xgboost
 from fake_node import RunnerTest
+from feature_engine.encoding import RareLabelEncoder
+from feature_engine.imputation import CategoricalImputer
+from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import Normalizer, StandardScaler
+from sklearn.preprocessing import Normalizer, OneHotEncoder, StandardScaler
 
 pytestmark = pytest.mark.long
 
@@ -38,6 +41,17 @@ class StoredInputs(RunnerTest):
         stored = self.stored(model, dict.fromkeys(TABLE, "FP64"))
         np.testing.assert_array_equal(stored.predict(TABLE)["output"], model.predict(TABLE))
         self.assertIn("--sample rows.parquet", str(stored.description["faults"]))
+
+    def test_a_missing_string_is_corrected_or_a_fault(self):
+        table = pd.DataFrame({"plan": ["free", "free", "paid", None] * 20 + ["gift"]}, dtype=object)
+        target, rare = 9.0 * table.plan.isna(), RareLabelEncoder(n_categories=2, missing_values="ignore")
+        for imputer, is_shown in [("passthrough", True), (CategoricalImputer("frequent"), False)]:
+            model = make_pipeline(rare, imputer, OneHotEncoder(handle_unknown="ignore"), Ridge()).fit(table, target)
+            stored = self.stored(model, {"plan": "BYTES"}, {"sample.csv": table[:3]})
+            expected = model.predict(pd.DataFrame({"plan": [None if is_shown else np.nan]}, dtype=object))
+            np.testing.assert_allclose(stored.predict({"plan": [None]})["output"], expected)
+            self.assertEqual(bool(stored.description["correction"]), is_shown)
+            self.assertEqual("Python client" in str(stored.description["faults"]), not is_shown)
 
 
 if __name__ == "__main__":

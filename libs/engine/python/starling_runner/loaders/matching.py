@@ -74,9 +74,13 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         known = {label: features[label] for label in order if label in features}
         return arrangement(match, unread, preparation(known, flags))
 
-    with_none = sample_gaps.inputs_needing_none(estimator.model, calling(base, arranged(by_label)).predict, sample)
-    for label in filter(by_label.__contains__, with_none):
-        by_label[label] = replace(by_label[label], missing=None)
+    plain = calling(base, arranged(by_label)).predict
+
+    def with_none(rows: Any) -> dict[Any, Feature]:
+        labels = sample_gaps.inputs_needing_none(estimator.model, plain, rows, version)
+        return {label: replace(one, missing=None) if label in labels else one for label, one in by_label.items()}
+
+    by_label = with_none(sample)
     prepare, unprepared = arranged(by_label), base
     base = calling(base, prepare)
     notes, optional = [*base.warnings, *filter(None, [match.warning])], set(unread)
@@ -88,12 +92,12 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         trial = Trial([base.predict, *base.scores.values()], sample, samples.read(lambda *_: True), estimator.hints())
         trial.run(unknown)
         sample, notes, optional = trial.sample, notes + trial.warnings, optional | set(trial.optional)
+        by_label = with_none(sample)
     if estimator.takes == "table":
         tried = replace(base, samples=[sample])
         by_label = PrecisionTrial(estimator.model, tried, by_label, arranged).decided(version)
         prepare = arranged(by_label)
         base = calling(unprepared, prepare)
-    notes += sample_gaps.rare_label_warnings(estimator.model, base.predict, sample)
     if any(feature.is_narrow for feature in by_label.values()):
         wide = {label: replace(feature, dtype=None) for label, feature in by_label.items()}
         base = with_output_types_of(calling(unprepared, arranged(wide)), base, sample)

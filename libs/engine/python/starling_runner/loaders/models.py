@@ -3,7 +3,6 @@
 import importlib
 from dataclasses import replace
 
-from . import sample_gaps
 from .. import event_loop
 from ..errors import NotServable
 from ..loaded import Loaded
@@ -56,4 +55,4 @@ def load_code(version):
         return over_rows(loaded, predict, version)
     if event_loop.is_async(predict):
         loaded = event_loop.with_event_loop(loaded)
-    return sample_gaps.with_warning(loaded)
+    return loaded

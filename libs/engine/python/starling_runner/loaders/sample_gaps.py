@@ -1,111 +1,136 @@
-"""Finds the columns of strings in which a model distinguishes None from NaN, and may have been trained on either."""
+"""Decides whether a RareLabelEncoder of feature-engine gets None or NaN for a missing string.
+
+It groups None with the rare labels and passes NaN on, so the next encoder shows which of the two it got in training.
+"""
 
 import sys
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from ..loaded import Loaded
-from ..serving.forms import is_of_pandas
+import numpy
+
+from ..loaded import Version
+from ..serving.json_values import is_missing
+from . import encoders, samples
+from .features import Feature, listed
+from .independence import package_of
+from .trials import answer_of, are_equal
 
 ROWS_MAX = 64
 
 
-def with_warning(loaded: Loaded) -> Loaded:
-    """Users write None in the sample of a model.py although they trained on NaN, and `SimpleImputer` lets None pass."""
-    sample = loaded.samples[0]
-    if not is_of_pandas(sample) or not hasattr(sample, "columns"):
-        return loaded
-    from ..serving.columns import Table
-    from .features import listed
-
-    names = [f"'{one.label}'" for one in Table.of(sample).columns if one.keeps_none and matters(loaded, one.label)]
-    if not names:
-        return loaded
-    warning = (
-        f"the sample has None in {listed(names)}, so `predict` gets None for a missing value there, and it answers "
-        'otherwise for NaN; if the model was trained on NaN, as from `read_csv`, write float("nan") in the sample'
-    )
-    return replace(loaded, warnings=[*loaded.warnings, warning])
-
-
-def matters(loaded: Loaded, label: Any) -> bool:
-    import numpy
-
-    from .trials import answer_of, are_equal
-
-    sample = loaded.samples[0]
-    rows = sample[sample[label].isna()].head(ROWS_MAX).reset_index(drop=True)
-    with_nan = rows.copy()
-    with_nan[label] = numpy.full(len(rows), numpy.nan, object)
-    first, other, again = (answer_of([loaded.predict], one) for one in (rows, with_nan, rows))
-    # A model whose answers change by themselves shows nothing.
-    return other is not None and are_equal(first, again) and not are_equal(first, other)
-
-
-def rare_label_inputs(model: Any, sample: Any) -> list[Any]:
-    """feature-engine's RareLabelEncoder groups None and lets NaN pass, and does not store which it was trained on."""
-    from .encoders import objects_within
-
-    if "feature_engine" not in sys.modules:
-        return []
-    grouped = {
-        label
-        for part in objects_within(model)
-        if type(part).__name__ == "RareLabelEncoder" and getattr(part, "missing_values", None) == "ignore"
-        for label in getattr(part, "variables_", ())
-    }
+def inputs_needing_none(model: Any, predict: Callable[[Any], Any], sample: Any, version: Version) -> list[Any]:
+    """`predict` passes both kinds of missing value on."""
+    shown = dict(grouped_columns(model)) if "feature_engine" in sys.modules else {}
     # If an earlier step has renamed a column, it may come from any input.
-    labels = [label for label in sample if label in grouped or not grouped.issubset(sample.columns)]
-    return [label for label in labels if sample[label].dtype.kind == "O"]
-
-
-def inputs_needing_none(model: Any, predict: Callable[[Any], Any], sample: Any) -> list[Any]:
-    """The inputs of a RareLabelEncoder for which NaN would change the sample's predictions, or make them fail."""
-    import numpy
-
-    from .samples import listed_types
-    from .trials import answer_of, are_equal
-
-    labels = [label for label in rare_label_inputs(model, sample) if sample[label].isna().any()]
-    if not labels:
-        return []
-
-    def prediction(with_none: list[Any]) -> Any:
-        rows = sample.copy()
-        for label in labels:
-            rows[label] = rows[label].astype(object)
-            rows.loc[rows[label].isna(), label] = None if label in with_none else numpy.nan
-        return answer_of([predict], rows)
-
-    with_nan = prediction([])
-    # Only a sample of the Python client states which of the two it had.
-    types = listed_types()
-    candidates = [one for one in labels if (types[one].get("has_none") if one in types else with_nan is None)]
-    with_none = prediction(candidates)
-    return candidates if with_none is not None and not are_equal(with_none, with_nan) else []
-
-
-def rare_label_warnings(model: Any, predict: Callable[[Any], Any], sample: Any) -> list[str]:
-    import numpy
-    import pandas
-
-    from .features import listed
-    from .trials import answer_of, are_equal
+    renamed = {was_none for name, was_none in shown.items() if name not in sample}
+    labels = [label for label in sample if (label in shown or renamed) and sample[label].dtype.kind == "O"]
+    complete = sample.head(ROWS_MAX).copy()
+    for label in labels:
+        if sample[label].count():
+            complete[label] = complete[label].where(complete[label].notna(), sample[label].dropna().iloc[0])
 
     def prediction(label: Any, missing: Any) -> Any:
-        rows = sample.head(ROWS_MAX).copy()
-        rows[label] = pandas.Series([missing] * len(rows), rows.index, dtype=object)
+        rows = complete.astype({label: object})
+        rows.loc[:, label] = missing
         return answer_of([predict], rows)
 
-    def differs(label: Any) -> bool:
-        with_none = prediction(label, None)
-        return with_none is not None and not are_equal(with_none, prediction(label, numpy.nan))
+    decided: dict[Any, bool | None] = {}
+    for label in labels:
+        with_none, with_nan = prediction(label, None), prediction(label, numpy.nan)
+        if with_none is None or are_equal(with_none, with_nan):
+            continue
+        # Only a sample of the Python client states which of the two it had.
+        stated = samples.listed_types().get(label)
+        if with_nan is None:
+            decided[label] = True
+        elif stated and (sample[label].isna().any() or stated["dtype"] != "object"):
+            decided[label] = bool(stated.get("has_none"))
+        else:
+            decided[label] = shown.get(label, next(iter(renamed)) if len(renamed) == 1 else None)
 
-    names = [f"'{label}'" for label in rare_label_inputs(model, sample) if differs(label)]
-    warning = (
-        f"a missing value in {listed(names)} reaches the RareLabelEncoder as NaN, and the model predicts differently "
-        "for None; if it was trained on None, train it again on NaN, or push it through the Python client "
-        "with a sample that has None there"
-    )
-    return [warning] if names else []
+    if unknown := [f"'{label}'" for label, was_none in decided.items() if was_none is None]:
+        text = (
+            f"its RareLabelEncoder treats None and NaN in {listed(unknown)} differently, and no later step shows which "
+            "of them it was trained on; push it through the Python client, with rows that have such a missing value "
+            "there: `cluster.push(NAME, model, sample=rows)`"
+        )
+        version.refuse_or_warn(text, text)
+    return [label for label, was_none in decided.items() if was_none]
+
+
+def grouped_columns(model: Any) -> Iterator[tuple[Any, bool | None]]:
+    """Yields each column of a RareLabelEncoder that takes missing values, and whether it had None, if that is known."""
+    later: dict[int, list[Any]] = {}
+    for part in encoders.objects_within(model):
+        steps = encoders.steps_of(part)
+        for index, step in enumerate(steps):
+            later.setdefault(id(step), steps[index + 1 :])
+        if type(part).__name__ == "RareLabelEncoder" and getattr(part, "missing_values", None) == "ignore":
+            for name in getattr(part, "variables_", ()):
+                yield name, had_none(model, part, name, later[id(part)])
+
+
+def had_none(model: Any, grouper: Any, name: Any, later: Sequence[Any]) -> bool | None:
+    frequent = grouper.encoder_dict_[name]
+    # In a column with few labels it keeps all, also a missing one.
+    if kept := [label for label in frequent if is_missing(label)]:
+        return any(label is None for label in kept)
+
+    # The constant of an earlier imputer has become a label.
+    parts, after = list(encoders.objects_within(model)), set(map(id, encoders.objects_within(later)))
+    constants = [part for part in parts if id(part) not in after and getattr(part, "strategy", None) == "constant"]
+    if any(fill in frequent for part in constants for fill in fills_of(part, name)):
+        return False
+
+    learned = categories_after(name, list(grouper.feature_names_in_), later)
+    if learned is None:
+        return None
+    fills = [fill for part in parts for fill in fills_of(part, name)]
+    if grouper.replace_with not in learned or any(is_missing(label) for label in learned):
+        return False
+    if any(fill in frequent for fill in fills):
+        # An imputer has made a missing value look like any other.
+        return None
+    return not any(fill in learned for fill in fills)
+
+
+def fills_of(step: Any, name: Any) -> list[Any]:
+    """The strings that an imputer may put into a column."""
+    if package_of(type(step)) not in ("sklearn", "feature_engine"):
+        return []
+    fills = [getattr(step, "imputer_dict_", {}).get(name), *getattr(step, "statistics_", ())]
+    return [fill for fill in fills if isinstance(fill, str)]
+
+
+def categories_after(name: Any, names: list[Any], later: Sequence[Any]) -> list[Any] | None:
+    """The values that the next encoder of a column got in training; None unless it has stored them all."""
+    is_filled = False
+    for index, step in enumerate(later):
+        names = list(getattr(step, "feature_names_in_", names))
+        if package_of(type(step)) != "feature_engine":
+            return categories_in(name, names, later[index:]) if name in names else None
+        is_filled |= bool(fills_of(step, name))
+        if name in getattr(step, "encoder_dict_", ()):
+            # These encoders leave out NaN if they ignore it, and `OneHotEncoder` may leave out labels.
+            ignores_nan = getattr(step, "missing_values", None) == "ignore" and not is_filled
+            is_partial = any(getattr(step, one, None) for one in ("top_categories", "drop_last", "drop_last_binary"))
+            learned = list(step.encoder_dict_[name])
+            is_complete = not (ignores_nan or is_partial or type(step).__name__ == "RareLabelEncoder")
+            return learned if is_complete or any(map(is_missing, learned)) else None
+    return None
+
+
+def categories_in(name: Any, names: list[Any], steps: Sequence[Any]) -> list[Any] | None:
+    features = [Feature(one, is_dropped=True) for one in names]
+    sources: encoders.Sources = [encoders.Source(index) for index in range(len(names))]
+    for step in steps:
+        sources = encoders.follow(step, sources, features)
+    feature = features[names.index(name)]
+    if feature.categories is None or feature.is_categorical:
+        return None
+    # category_encoders lists NaN also if it has not seen it, and then with the code -2.
+    of_package = (part for part in encoders.objects_within(steps) if package_of(type(part)) == "category_encoders")
+    mappings = (entry for part in of_package if type(part).__name__ == "OrdinalEncoder" for entry in part.mapping)
+    is_unseen = any(entry["col"] == name and entry["mapping"].get(numpy.nan) == -2 for entry in mappings)
+    return [label for label in feature.categories if not (is_unseen and is_missing(label))]
