@@ -92,14 +92,31 @@ class Inputs(python_wrappers.WrapperTest):
             said, "warning: unclear v1: (.*; )?neither the file nor trial predictions show .* takes 'zone' as"
         )
 
-    def test_a_match_by_position_is_printed_and_one_against_the_names_is_refused(self):
+    def test_a_sample_with_other_names_is_refused_until_it_has_those_of_the_features(self):
         booster = lightgbm.LGBMRegressor(n_estimators=2, n_jobs=1, verbose=-1).fit(NUMBERS, MINUTES)
-        said = self.pushed("misplaced", booster, TABLE[["km", "minutes"]].head())
-        self.assertIn("the sample lacks these features of the model: zone", said)
-        said = self.pushed("renamed", booster, NUMBERS.head().rename(columns={"km": "miles"}))
-        self.assertRegex(said, "warning: .* by position: 'miles' is feature 'km';")
-        said = self.pushed("unnamed", linear_model.Ridge().fit(NUMBERS.to_numpy(), MINUTES), NUMBERS.head())
-        self.assertRegex(said, "warning: .* by position: 'zone' is feature 1, 'km' is feature 2;")
+        renamed = NUMBERS.head().rename(columns={"km": "miles"})
+        for name, model, sample, columns in [
+            ("misplaced", booster, TABLE[["km", "minutes"]].head(), "zone; it has 'minutes'"),
+            ("renamed", booster, renamed, "km; it has 'miles'"),
+            ("swapped", booster, renamed.set_axis(["b", "a"], axis=1), "km, zone; it has 'b', 'a'"),
+            ("linear", linear_model.Ridge().fit(NUMBERS, MINUTES), renamed, "km; it has 'miles'"),
+        ]:
+            said = self.pushed(name, model, sample)
+            self.assertRegex(said, f"the sample lacks these features of the model: {columns} .*`--sample FILE`$")
+        NUMBERS[["km", "zone"]].head().to_csv(self.folder / "named.csv", index=False)
+        self.push("renamed", self.folder / "renamed", "--sample", self.folder / "named.csv")
+        assert_same(self.predicted("renamed", NUMBERS), {"output": booster.predict(NUMBERS)})
+
+    def test_columns_are_matched_by_position_if_one_side_has_no_names(self):
+        booster = lightgbm.LGBMRegressor(n_estimators=2, n_jobs=1, verbose=-1)
+        numbered = NUMBERS.set_axis(["0", "1"], axis=1)
+        for name, trained, sample in [
+            ("unnamed", NUMBERS.to_numpy(), NUMBERS),
+            ("numbered-model", numbered, NUMBERS),
+            ("numbered-sample", NUMBERS, numbered.add_prefix("f")),
+        ]:
+            self.assertNotIn("warning", self.pushed(name, booster.fit(trained, MINUTES), sample.head()))
+            assert_same(self.predicted(name, sample), {"output": booster.predict(trained)})
 
     def test_statsmodels_gets_its_columns_by_name_and_its_constant(self):
         design, words = sm.add_constant(NUMBERS), TABLE.astype({"zone": str}).rename(columns={"km": "the km"})

@@ -2,6 +2,7 @@
 
 import unittest
 
+import lightgbm
 import numpy as np
 import pandas as pd
 import pytest
@@ -52,6 +53,13 @@ class StoredInputs(RunnerTest):
             np.testing.assert_allclose(stored.predict({"plan": [None]})["output"], expected)
             self.assertEqual(bool(stored.description["correction"]), is_shown)
             self.assertEqual("Python client" in str(stored.description["faults"]), not is_shown)
+
+    def test_a_sample_with_other_names_is_a_fault(self):
+        model = lightgbm.LGBMRegressor(n_estimators=3, n_jobs=1, verbose=-1).fit(TABLE, TARGET)
+        renamed = TABLE.set_axis(["years", "salary"], axis=1)
+        stored = self.stored(model, dict.fromkeys(renamed, "FP64"), {"sample.csv": renamed.head()})
+        np.testing.assert_array_equal(stored.predict(renamed)["output"], model.predict(TABLE))
+        self.assertRegex(str(stored.description["faults"]), "by position, .*age, income; it has 'years', 'salary'")
 
 
 if __name__ == "__main__":

@@ -35,7 +35,6 @@ class Match:
     features: dict[Any, Feature]
     # Labels of the columns that become inputs.
     inputs: list[Any]
-    warning: str | None = None
 
 
 def calling(base: Loaded, convert: Callable[[Any], Any]) -> Loaded:
@@ -83,7 +82,7 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     by_label = with_none(sample)
     prepare, unprepared = arranged(by_label), base
     base = calling(base, prepare)
-    notes, optional = [*base.warnings, *filter(None, [match.warning])], set(unread)
+    notes, optional = list(base.warnings), set(unread)
 
     unknown = [label for label in order if label not in unread and is_unknown(by_label.get(label, Feature(None)))]
     if tries and unknown and not samples.listed_types():
@@ -198,30 +197,35 @@ def match_columns(predict: Callable[[Any], Any], estimator: Estimator, version: 
     names, labels = estimator.names, list(sample.columns)
     present = {same_name(label) for label in labels}
     lacking = [name for name in names if name is not None and same_name(name) not in present]
-    order, warning = feature_order(names, sample), None
+    order = feature_order(names, sample)
     if lacking and all(names) and are_dropped(lacking, estimator):
         found = iter(feature_order([name for name in names if name not in lacking], sample) or ())
         order = [name if name in lacking else next(found) for name in names]
-    elif order is not None and len(order) != len(names):
+    elif (
+        order is not None
+        and len(order) != len(names)
+        or lacking
+        and not (are_positions(names) or are_positions(labels))
+    ):
         # A model that works all the same either does not need the features, or takes other columns for them.
-        is_by_position = len(labels) == len(names) and not is_by_name(predict, sample)
-        if not works(predict, sample) or is_by_position and version.registered is None:
-            raise NotServable(
-                f"the sample lacks these features of the model: {', '.join(sorted(map(same_name, lacking)))}"
-            )
-        order, warning = labels, position_warning(names, labels) if is_by_position else None
+        text, does_work = other_names(lacking, names, labels), works(predict, sample)
+        if order is not None and not does_work:
+            raise NotServable(text)
+        if not does_work or len(labels) == len(names) and not is_by_name(predict, sample):
+            version.refuse_or_warn(text, f"its inputs feed its features by position, because {text}")
+        order = None if order is None else labels
     if order is None:
         features = estimator.features(text_places(sample)) or ()
         # Without a column for each feature, their places say nothing about what the model drops.
         features = [replace(one, is_dropped=one.is_dropped and len(features) == len(labels)) for one in features]
-        return Match(labels, dict(zip(labels, features, strict=False)), labels, position_warning(names, labels))
+        return Match(labels, dict(zip(labels, features, strict=False)), labels)
     # Some libraries pick their columns by name. Other columns are then inputs all the same, as they always were.
     if not set(labels) <= set(order) and not works(predict, sample):
         labels = [label for label in labels if label in order]
     features = estimator.features(text_places(sample.reindex(columns=order))) or ()
     by_name = {same_name(feature.name): feature for feature in features}
     by_label = {label: by_name[same_name(label)] for label in order if same_name(label) in by_name}
-    return Match(order, by_label, labels, warning)
+    return Match(order, by_label, labels)
 
 
 def are_dropped(names: Sequence[str], estimator: Estimator) -> bool:
@@ -233,18 +237,19 @@ def is_by_name(predict: Callable[[Any], Any], sample: Any) -> bool:
     return not works(predict, sample.set_axis([f"column {place}" for place in range(sample.shape[1])], axis=1))
 
 
-def position_warning(names: Sequence[str | None], labels: Sequence[Any]) -> str | None:
-    if len(names) != len(labels) or len(names) == 1 and not any(names):
-        return None
-    pairs = [
-        f"'{label}' is feature {repr(name) if name else place}"
-        for place, (label, name) in enumerate(zip(labels, names, strict=True), start=1)
-        if name is None or same_name(name) != same_name(label)
-    ]
-    reason = "the sample has other names than the model" if any(names) else "the file has no feature names"
+def are_positions(names: Sequence[Any]) -> bool:
+    """Whether they only number the columns, as pandas, XGBoost and the reader of a file without a header do."""
+    stems = [("", 0), ("f", 0), ("Column_", 0), ("column_", 1)]
+    return any(all(str(name) == f"{stem}{at}" for at, name in enumerate(names, start)) for stem, start in stems)
+
+
+def other_names(lacking: Sequence[str], names: Sequence[str | None], labels: Sequence[Any]) -> str:
+    known = {same_name(name) for name in names}
+    others = [f"'{label}'" for label in labels if same_name(label) not in known]
     return (
-        f"{reason}, so the sample's columns are matched by position: {listed(pairs)}; if the model was trained in "
-        "another order, give a sample in that order"
+        f"the sample lacks these features of the model: {listed(sorted(map(same_name, lacking)))}"
+        + (f"; it has {listed(others)} instead" if others else "")
+        + "; give its columns the names of the features, and push with `--sample FILE`"
     )
 
 
