@@ -7,7 +7,7 @@ const RUNNER: &str = "python/starling_runner";
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed={RUNNER}");
-    let mut names = python_files(Path::new(""))?;
+    let mut names = runner_files(Path::new(""))?;
     names.sort();
     let entry = |name: &PathBuf| {
         format!(
@@ -21,14 +21,14 @@ fn main() -> io::Result<()> {
     )
 }
 
-fn python_files(inner: &Path) -> io::Result<Vec<PathBuf>> {
+fn runner_files(inner: &Path) -> io::Result<Vec<PathBuf>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(Path::new(RUNNER).join(inner))? {
         let entry = entry?;
         let name = inner.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            names.extend(python_files(&name)?);
-        } else if name.extension().is_some_and(|ending| ending == "py") {
+            names.extend(runner_files(&name)?);
+        } else if name.extension().is_some_and(|ending| ending == "py" || ending == "json") {
             names.push(name);
         }
     }

@@ -46,7 +46,8 @@ class Process:
         self.compiles = order["compile"]
         self.socket, theirs = socket.socketpair()
         self.socket.settimeout(WAIT_SECONDS)
-        memory, (lifeline, self.lifeline) = os.memfd_create("tensors"), os.pipe()
+        # The Python of conda-forge has no `os.memfd_create`.
+        memory, (lifeline, self.lifeline) = os.open(folder / "tensors", os.O_RDWR | os.O_CREAT), os.pipe()
         os.ftruncate(memory, MEMORY_BYTES)
         self.memory = mmap.mmap(memory, 0)
         socket.send_fds(self.socket, [b"\0"], [memory, lifeline])

@@ -4,11 +4,14 @@ The engine reads the file in libs/trees/src/plan/, where each part is described.
 """
 
 import contextlib
+import functools
 import hashlib
+import inspect
 import json
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,6 +24,8 @@ MAGIC = b"STARPLAN"
 PACKAGES = {*LIBRARIES, "category_encoders", "feature_engine"}
 # The methods of their objects that compile.
 METHODS = ("predict", "predict_proba", "decision_function", "score_samples", "transform")
+# By class, the parameters that only affect the training, or that the exporter follows. See tools/list_parameters.py.
+KNOWN_PARAMETERS: dict[str, str] = json.loads(Path(__file__).with_name("known_parameters.json").read_bytes())
 
 # The parts that earlier releases can read. They ignore unknown keys of the header, so any other needs a later format.
 FORMAT_1 = {
@@ -87,13 +92,27 @@ def exact_class(model: Any) -> str:
 
     The pipeline of imbalanced-learn counts as that of scikit-learn. `predicting_steps` leaves out its samplers.
     """
-    kind = type(model)
+    kind: Any = type(model)
     if not is_fitted(model):
         raise other_class(model)
     for name, value in vars(model).items():
         if callable(value) and hasattr(kind, name):
             raise Prevented(f"it has its own method `{name}`")
-    return "sklearn.Pipeline" if is_sampling_pipeline(model) else f"{package_of(kind)}.{kind.__name__}"
+    name = "sklearn.Pipeline" if is_sampling_pipeline(model) else f"{package_of(kind)}.{kind.__name__}"
+    for parameter, default in unknown_parameters(kind, name).items():
+        # A value may be an array or NaN, which `!=` cannot compare.
+        if repr(getattr(model, parameter, default)) != repr(default):
+            raise Prevented(f"it sets `{parameter}`, which only Python follows")
+    return name
+
+
+@functools.cache
+def unknown_parameters(kind: type, name: str) -> dict[str, Any]:
+    """The parameters that a later release of the library has added, with their defaults."""
+    if name not in KNOWN_PARAMETERS:
+        return {}
+    known = KNOWN_PARAMETERS[name].split()
+    return {one.name: one.default for one in inspect.signature(kind).parameters.values() if one.name not in known}
 
 
 def other_class(model: Any) -> Prevented:

@@ -231,7 +231,7 @@ def described_by(step: Any) -> list[Feature]:
             replace(of_categories(objects_of(known)), category_type=known.dtype, readings=(Reading(known.dtype.name),))
             for known in step.categories_
         ]
-    if kind.startswith("HistGradientBoosting") and getattr(step, "_preprocessor", None) is not None:
+    if package_of(type(step)) == "sklearn" and getattr(step, "_preprocessor", None) is not None:
         found = encoded_features(step._preprocessor, [None] * step.n_features_in_)
         return [replace(feature, is_text=bool(feature.is_text), keeps_objects=True) for feature in found]
     try:
