@@ -24,7 +24,7 @@ OUTSIDE_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:$(SUITE_FOLD
     GPU_WHEEL=$(CACHE)/gpu-wheel PANDAS_3=$(CACHE)/pandas3 TRITON_PACKAGES=$(CACHE)/triton AIRFLOW_PACKAGES=$(CACHE)/airflow \
     NOTEBOOK_PACKAGES=$(CACHE)/notebook KERAS_PACKAGES=$(CACHE)/keras OAUTH2_PROXY=$(OAUTH2_PROXY)
 
-OUTSIDE_PARTS := all-cases deploy fuzz matrices networks scenarios seeds servers services
+OUTSIDE_PARTS := all-cases deploy fuzz matrices networks newest scenarios seeds servers services
 # What each part needs besides `make test-setup build`. It takes long to build or to fetch, and stays in the cache.
 NEEDS_all-cases := packages-outside
 NEEDS_matrices := packages-outside packages-pandas3
@@ -40,13 +40,16 @@ test-outside: ## Test with real third-party programs: a Collector, a schema regi
 	@failed=; for part in $(or $(PART),$(OUTSIDE_PARTS)); do $(MAKE) outside-$$part || failed+=" $$part"; done; \
 	    [ -z "$$failed" ] || { echo "these parts have failed:$$failed" >&2; exit 1; }
 
-.PHONY: test-outside-setup outside-deploy outside-fuzz outside-seeds
+.PHONY: test-outside-setup outside-deploy outside-fuzz outside-newest outside-seeds
 test-outside-setup: $(call needs_of,$(OUTSIDE_PARTS))
 
 outside-deploy: test-deploy
 
 outside-fuzz:
 	$(MAKE) fuzz FUZZ_MINUTES=0
+
+outside-newest: $(ORT_DYLIB_PATH) build test-setup
+	$(TEST_ENVIRONMENT) tests/outside/newest.sh
 
 outside-seeds:
 	$(MAKE) test-quick PROPTEST_RNG_SEED=$(shell echo $$RANDOM$$RANDOM)

@@ -54,7 +54,8 @@ class SetUp(unittest.TestCase):
         self.assertNotEqual(done.returncode, 0)
         folders = {path.parent.name for path in ROOT.glob("tests/outside/*/test_*.py")}
         self.assertCountEqual(
-            re.search(r"the parts are: (.*?)\.", done.stderr)[1].split(), [*folders, "all-cases", "fuzz", "seeds"]
+            re.search(r"the parts are: (.*?)\.", done.stderr)[1].split(),
+            [*folders, "all-cases", "fuzz", "newest", "seeds"],
         )
 
     def test_the_other_outside_parts_run_after_one_has_failed(self):

@@ -10,7 +10,6 @@ import onnxruntime
 import pandas as pd
 import pytest
 import xgboost
-from skl2onnx import to_onnx
 from sklearn import ensemble, pipeline, preprocessing, tree
 from tree_cases import CATEGORIES, NUMBERS, TARGETS, TreeEngineTest, probe_rows
 
@@ -206,6 +205,8 @@ class OnnxGraphs(TreeEngineTest):
 
     def exported(self, model, target, **options):
         labels = np.array(["no", "maybe", "yes"])[TARGETS["classes"]] if target == "names" else TARGETS[target]
+        # skl2onnx may not support the newest scikit-learn yet.
+        to_onnx = pytest.importorskip("skl2onnx", exc_type=ImportError).to_onnx
         graph = to_onnx(model.fit(self.TRAINING, labels), initial_types=None, X=self.TRAINING[:1], **options)
         for place in [graph.graph.input[0], *graph.graph.node]:
             if hasattr(place, "input"):

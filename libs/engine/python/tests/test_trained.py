@@ -18,13 +18,13 @@ import pytest
 import scipy.sparse
 import skops.io
 from fake_node import Refused, RunnerTest
-from sklearn import linear_model, preprocessing
+from sklearn import calibration, linear_model, naive_bayes, preprocessing
 from sklearn.feature_extraction.text import CountVectorizer, TfidfVectorizer
 from sklearn.pipeline import make_pipeline
 from sklearn.utils import all_estimators
 from starling_runner.export import export
 from starling_runner.loaded import Version
-from starling_runner.loaders import steps
+from starling_runner.loaders import misreads, steps
 
 RANDOM = np.random.default_rng(0)
 ROWS = pd.DataFrame({"age": RANDOM.uniform(18, 80, 300), "income": RANDOM.lognormal(10, 0.5, 300)})
@@ -207,6 +207,23 @@ class Misreads(RunnerTest):
                 self.assertIn(f"was fitted {fault}", self.refusal({"m.pkl": model}, file="m.pkl"))
             else:
                 self.load({"m.pkl": model}, file="m.pkl")
+
+    @pytest.mark.long
+    def test_a_calibration_is_refused_if_it_gets_other_scores_across_1_10(self):
+        writer = "1.9.1" if misreads.calibrates_probabilities() else "1.10.0"
+        for classifier, method, differs in [
+            (naive_bayes.GaussianNB(), "sigmoid", True),
+            (naive_bayes.GaussianNB(), "isotonic", False),
+            (linear_model.LogisticRegression(), "sigmoid", False),
+            (linear_model.LogisticRegression(), "isotonic", True),
+            (linear_model.RidgeClassifier(), "sigmoid", False),
+        ]:
+            inner = make_pipeline(preprocessing.StandardScaler(), classifier)
+            model = calibration.CalibratedClassifierCV(inner, method=method, cv=2).fit(ROWS, ROWS.age > 50)
+            files = {"m.pkl": saved_by(writer, model)}
+            if differs:
+                self.assertRegex(self.refusal(files, file="m.pkl"), f"its calibration .* pin scikit-learn=={writer}")
+            self.load({"m.pkl": model} if differs else files, file="m.pkl")
 
     @pytest.mark.long
     def test_each_transformer_that_was_fitted_on_a_dense_matrix_gives_its_values_behind_a_sparse_step(self):

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from ..loaders.misreads import calibrates_probabilities
 from .plan_file import Exported, Output, Prevented, Step, part
 from .rows import Exporter, Rows
 from .trees import LIBRARY
@@ -17,6 +18,8 @@ def export_calibrated(model: Any, rows: Rows, export_estimator: Exporter) -> Exp
         with part("its calibrated classifier"):
             exported = export_estimator(fold.estimator, rows)
             steps = [*scores_of(fold.estimator, exported), *calibration(fold, model.method)]
+            if model.method == "sigmoid" and calibrates_probabilities() and hasattr(fold.estimator, "predict_proba"):
+                raise Prevented("it has a logit that only Python computes")
         members.append({**exported.members[0], "steps": steps})
     # The outputs of a plan with one member have all steps.
     steps = members[0]["steps"] if len(members) == 1 else []
@@ -28,9 +31,12 @@ def export_calibrated(model: Any, rows: Rows, export_estimator: Exporter) -> Exp
 
 def scores_of(classifier: Any, exported: Exported) -> list[Step]:
     """The steps that give the numbers that are calibrated."""
-    method = "decision_function" if hasattr(classifier, "decision_function") else "predict_proba"
+    methods = ["decision_function", "predict_proba"][:: -1 if calibrates_probabilities() else 1]
+    method = next(name for name in methods if hasattr(classifier, name))
     output = exported.outputs.get(method)
-    if len(exported.members) > 1 or output is None or output.join or "link" in output.steps:
+    # XGBoost computes its link functions in another precision than the engine.
+    is_rounded = output is not None and "link" in output.steps and exported.library != "LightGBM"
+    if len(exported.members) > 1 or output is None or output.join or is_rounded:
         raise Prevented(f"it has a `{method}` that only Python computes")
     steps = list(output.steps)
     return [*steps, {"take": 1}] if method == "predict_proba" and len(classifier.classes_) == 2 else steps

@@ -7,9 +7,16 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from .. import versions
+from ..environments import specifiers
 from ..loaded import Loaded, Version
 
 LIBRARY = "scikit-learn"
+# For two classes and one of these losses, the `decision_function` of these classifiers is the logit of their probability.
+LOG_ODDS_LOSSES = (None, "log_loss")
+LOG_ODDS = (
+    "LogisticRegression LogisticRegressionCV SGDClassifier LinearDiscriminantAnalysis QuadraticDiscriminantAnalysis "
+    "GradientBoostingClassifier HistGradientBoostingClassifier AdaBoostClassifier LGBMClassifier"
+)
 
 
 def check(loaded: Loaded, kind: str, version: Version) -> None:
@@ -73,7 +80,32 @@ def other_probabilities(model: Any) -> str | None:
     return f"its logistic regression was fitted {fitted}, and the installed {LIBRARY} computes other probabilities"
 
 
+def calibrates_probabilities(release: str | None = None) -> bool:
+    """From 1.10 on, calibration prefers `predict_proba` to `decision_function`, and a sigmoid gets its logit."""
+    return specifiers.release(release or sys.modules["sklearn"].__version__) >= (1, 10)
+
+
+def other_calibration(fold: Any) -> str | None:
+    from .encoders import members_of, steps_of
+
+    last, releases = fold.estimator, versions.differing.get(LIBRARY, ())
+    if len(set(map(calibrates_probabilities, releases))) < 2 or not hasattr(last, "predict_proba"):
+        return None
+    if not hasattr(last, "decision_function"):
+        is_same = fold.method != "sigmoid"
+    else:
+        while len(members := members_of(last := steps_of(last)[-1])) == 1:
+            last = members[0]
+        is_log_odds = type(last).__name__ in LOG_ODDS.split() and getattr(last, "loss", None) in LOG_ODDS_LOSSES
+        has_softmax = len(fold.classes) > 2 and type(last).__name__ != "SGDClassifier"
+        is_same = is_log_odds and {"sigmoid": len(fold.classes) == 2, "temperature": has_softmax}.get(
+            fold.method, False
+        )
+    return None if is_same else f"its calibration was fitted on other scores than the installed {LIBRARY} gives it"
+
+
 FAULTS: dict[str, Callable[[Any], str | None]] = {
+    "_CalibratedClassifier": other_calibration,
     "TfidfTransformer": lost_weights,
     "LogisticRegression": other_probabilities,
     "LogisticRegressionCV": other_probabilities,
