@@ -45,13 +45,13 @@ async fn a_triton_repository_is_imported_and_answers_as_it_did() -> Result<()> {
 
     let (code, text) = run(&["model", "import-triton", &folder, "--dry-run"]).await?;
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("2 models with 3 versions would be imported, 0 not, 1 warning"), "{text}");
+    assert!(text.contains("2 models with 3 versions would be imported, 0 not, 1 warnings"), "{text}");
     assert!(text.contains("matrix: version-7"), "{text}");
     assert!(admin.versions("").await?.is_empty(), "a dry run changes nothing");
 
     let (code, text) = run(&["model", "import-triton", &folder]).await?;
     assert_eq!(code, Some(0), "{text}");
-    assert!(text.contains("2 models with 3 versions imported, 0 not, 1 warning"), "{text}");
+    assert!(text.contains("2 models with 3 versions imported, 0 not, 1 warnings"), "{text}");
     assert!(text.contains("matrix: version-7"), "{text}");
     let warning = "digits/config.pbtxt:7: dynamic_batching.preferred_batch_size: ";
     assert!(text.contains(warning), "{text}");

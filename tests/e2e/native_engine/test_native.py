@@ -202,6 +202,8 @@ class Native(NativeTest):
             (calibrated(encoded, cv=2), MIXED, NAMES, SAMPLE),
             (calibrated(xgboost.XGBClassifier(**XGBOOST), method="isotonic", cv=2), NUMBERS, BINARY, None),
             (calibrated(lightgbm.LGBMClassifier(**LIGHTGBM), method="isotonic", cv=2), NUMBERS, CLASSES, None),
+            (calibrated(xgboost.XGBClassifier(**XGBOOST), cv=2), NUMBERS, BINARY, None),
+            (calibrated(linear_model.LogisticRegression(), cv=2), COMPLETE, NAMES, None),
             (calibrated(forest), NUMBERS, NAMES, None),
         ]
         self.check_all("scikit-learn", cases)

@@ -150,14 +150,17 @@ class Releases(unittest.TestCase):
                 self.follow(kind, labels, 6 if ALL_CASES else 1 if kind == "pickle" else 3)
 
     @pytest.mark.long
-    def test_a_rollout_refuses_a_moved_position_and_a_route_only_warns(self):
+    def test_a_rollout_and_a_route_refuse_a_moved_position(self):
         push("moved", ["fraud", "ok"], "--map-output", "risk=probabilities[1]")
         file, _, flags, _ = saved("onnx", ["abuse", "fraud", "ok"])
         code, text = release("moved", file, *flags, "--map-output", "risk=probabilities[1]")
         self.assertEqual(code, 5, text)
         self.assertIn("as in probabilities[fraud]", text)
         node.run("model", "push", "moved", file, *flags, "--map-output", "risk=probabilities[1]")
-        self.assertIn("'abuse' in v2", node.attempt("route", "set", "moved", "v2=100").stderr)
+        refused = node.attempt("route", "set", "moved", "v2=100")
+        self.assertEqual((refused.returncode, "'abuse' in v2" in refused.stderr), (5, True), refused.stderr)
+        node.run("route", "set", "moved", "v2=100", "--force")
+        node.run("route", "set", "moved", "v1=100")
         self.assertIn("risk: abuse, which is probabilities[1]", node.run("describe", "version", "moved", "v2"))
 
     def test_a_classifier_that_gains_a_class_can_be_a_shadow_and_is_released_with_a_warning(self):

@@ -8,8 +8,10 @@ import numpy as np
 import pandas as pd
 import pytest
 from fake_node import RunnerTest
+from sklearn.calibration import CalibratedClassifierCV
 from sklearn.ensemble import RandomForestRegressor
 from sklearn.impute import SimpleImputer
+from sklearn.naive_bayes import GaussianNB
 from sklearn.tree import DecisionTreeRegressor
 from starling_runner.export import columns, export, plan_file
 
@@ -45,6 +47,18 @@ class KnownParameters(RunnerTest):
             loaded = self.load({"model.pkl": model}, file="model.pkl", compile=True)
             self.assertIn("it sets `categorical_features`", loaded.description["plan"]["prevented"])
             np.testing.assert_allclose(loaded.predict(table)["output"], model.predict(table))
+
+    @pytest.mark.long
+    @unittest.skipUnless(HAS_CATEGORICAL_TREES, "needs scikit-learn 1.10")
+    def test_the_logit_of_a_calibration_needs_level_21(self):
+        rows = np.arange(80.0).reshape(40, 2)
+        files = {"model.pkl": CalibratedClassifierCV(GaussianNB(), cv=2).fit(rows, np.arange(40) % 2)}
+        earlier, later = (
+            self.load(files, file="model.pkl", compile=True, version={"lowest_level": level}) for level in (20, 21)
+        )
+        self.assertIn("some nodes run a release that cannot", earlier.description["plan"]["prevented"])
+        plan = later.log.parent / later.description["plan"]["file"]
+        self.assertEqual(plan.read_bytes()[:12], b"STARPLAN\4\0\0\0")
 
 
 if __name__ == "__main__":

@@ -187,7 +187,7 @@ class Misreads(RunnerTest):
         model[0]._tfidf._idf_diag = scipy.sparse.diags(vars(model[0]._tfidf).pop("idf_"), format="csr")
         files = {"m.pkl": saved_by("1.4.2", model)}
         self.assertRegex(self.refusal(files, file="m.pkl"), "weights of its TF-IDF.* pin scikit-learn==1.4.2")
-        self.assertIn("weights of its TF-IDF", self.load(files, file="m.pkl", version=stored).warnings)
+        self.assertIn("weights of its TF-IDF", self.load(files, file="m.pkl", version=stored).faults)
         files["model.py"] = "import joblib\nsample = ['ax']\npredict = joblib.load('m.pkl').predict"
         self.assertIn("weights of its TF-IDF", self.load(files).warnings)
 

@@ -88,7 +88,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
 
     let sample = sample_bytes.into_iter().map(take).collect::<Result<Vec<_>, _>>()?;
     let plan_file = file.slice_ref(data);
-    let PlanFile { plan, library, .. } = PlanFile::read(&plan_file)?;
+    let PlanFile { plan, library, format: plan_format, .. } = PlanFile::read(&plan_file)?;
     if !plan_scoring::fits(&plan, &declared) || input_rules.takes_parameters() {
         return Err(unsupported("it has inputs, outputs or parameters that only Python handles"));
     }
@@ -120,6 +120,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         scoring: Scoring::Plan(Box::new(PlanScoring {
             plan,
             plan_file,
+            plan_format,
             file,
             note,
             notes,
@@ -156,6 +157,7 @@ fn with_commas(number: u16) -> String {
 pub(super) mod tests {
     use proptest::prelude::*;
     use serde_json::{Value, json};
+    use starling_domain::FeatureLevel;
 
     use super::*;
     use crate::native::TreeSession;
@@ -212,9 +214,11 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn plans_of_all_formats_are_read() {
-        for format in 1..=3 {
-            assert!(read(file_with(&description(), format)).is_ok(), "{format}");
+    fn plans_of_all_formats_are_read_and_format_4_needs_level_21() {
+        for format in 1..=4 {
+            let session = TreeSession::new(read(file_with(&description(), format)).unwrap(), 1);
+            assert_eq!(session.check_level(FeatureLevel::new(20)).is_ok(), format < 4, "{format}");
+            assert!(session.check_level(FeatureLevel::new(21)).is_ok(), "{format}");
         }
     }
 

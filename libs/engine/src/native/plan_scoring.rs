@@ -20,6 +20,8 @@ pub(super) struct PlanScoring {
     pub plan: Plan,
     /// The plan's file. Explanations parse the trees from it on demand, since parsed trees are several times larger.
     pub plan_file: Bytes,
+    /// The format of that file.
+    pub plan_format: u32,
     /// The whole compiled model, of which `plan_file` is a part.
     pub file: Bytes,
     /// Names the engine, and describes how the plan was checked.

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use starling_domain::Signature;
 use starling_domain::models::DataType;
+use starling_domain::{FeatureLevel, Signature};
 use starling_trees::InstructionSet;
 
 use super::CategoryCodes;
 use super::model::{Input, RunThreads, Scoring, TreeModel, float_column, width};
 use super::plan_scoring::PlanScoring;
+use crate::LoadError;
 use crate::Notes;
 use crate::input_lengths::uneven_columns;
 use crate::message_tensors;
@@ -22,6 +23,9 @@ use crate::tensor::check::{CheckedInput, CheckedRequest, InputData};
 use crate::tensor::columns_out::OutputColumn;
 use crate::tensor::input_rules::InputRules;
 use crate::tensor::scores;
+
+/// Feature level from which every node reads plans of format 4.
+const FORMAT_4_SINCE: FeatureLevel = FeatureLevel::new(21);
 
 /// Call `fill` first, then `run`.
 #[derive(Clone)]
@@ -60,6 +64,17 @@ impl TreeSession {
     /// The plan (the fitted model as data) that Python has exported; `None` for other models.
     pub(crate) fn plan_file(&self) -> Option<&[u8]> {
         Some(&self.plan()?.plan_file)
+    }
+
+    /// Refuses a plan that nodes of the feature level `lowest` cannot read.
+    pub(crate) fn check_level(&self, lowest: FeatureLevel) -> Result<(), LoadError> {
+        if lowest < FORMAT_4_SINCE && self.plan().is_some_and(|scoring| scoring.plan_format >= 4) {
+            return Err("some nodes run a release that cannot read this compiled file; \
+                        upgrade all nodes first, or push the pickle that it was compiled from"
+                .to_owned()
+                .into());
+        }
+        Ok(())
     }
 
     /// The contents of the file for `starling model compile`; `None` for other models.

@@ -25,7 +25,7 @@ use super::{AddedColumnGroup, Computation, Plan, Projection};
 use crate::{Ensemble, Link, TreeError, invalid, unsupported};
 
 /// The magic bytes and the newest format. `format_of` in `plan_file.py` decides which format a plan needs.
-const PLAN: Container = Container { magic: b"STARPLAN", format: 3 };
+const PLAN: Container = Container { magic: b"STARPLAN", format: 4 };
 /// Maximum number of input columns, and of added columns, which the plan computes from earlier ones.
 const COLUMNS_MAX: usize = 1 << 16;
 /// Maximum number of lookups, and of blocks of features of a predictor. Each takes up to 2 KiB during a call.
@@ -39,6 +39,8 @@ pub struct PlanFile {
     pub plan: Plan,
     /// The library whose model it is, such as `XGBoost`.
     pub library: String,
+    /// The format of the file. Earlier releases read fewer formats.
+    pub format: u32,
     /// The trees of each member (a predictor with its features and steps), in the order in which the members run.
     pub(super) trees: Vec<Option<Ensemble>>,
 }
@@ -219,7 +221,7 @@ impl PlanFile {
             own_code,
             score_shift: 0.0,
         };
-        Ok(Self { plan, library, trees })
+        Ok(Self { plan, library, format, trees })
     }
 }
 

@@ -48,6 +48,8 @@ pub(super) enum Step {
     OneVersusRest,
     /// Holds the slope and the offset of a sigmoid for each pair.
     Couple(Vec<[Number; 2]>),
+    /// The log-odds of a probability that is first clipped to at least this distance from 0 and 1. Needs format 4.
+    Logit(Number),
 }
 
 /// An array of floats. It is empty until [`prepare`] has read it.
@@ -192,6 +194,7 @@ impl Step {
                 let total = row.iter().map(|x| (x - largest).exp()).sum::<f64>().ln() + largest;
                 map_in_place(row, |x| (x - total).exp());
             }),
+            Self::Logit(Number(margin)) => map_in_place(numbers, |x| logit(x, *margin)),
             Self::Votes => self.replace_rows(numbers, width, class_pairs::vote),
             Self::OneVersusRest => self.replace_rows(numbers, width, class_pairs::one_versus_rest),
             Self::Couple(sigmoids) => {
@@ -210,6 +213,12 @@ impl Step {
         numbers.chunks(width).zip(new.chunks_mut(new_width)).for_each(|(row, new)| fill(row, new));
         *numbers = new;
     }
+}
+
+fn logit(probability: f64, margin: f64) -> f64 {
+    // `clamp` would panic for the margin of a corrupt file.
+    let clipped = probability.max(margin).min(1.0 - margin);
+    (clipped / (1.0 - clipped)).ln()
 }
 
 fn softmax_single(row: &mut [f64]) {

@@ -80,7 +80,20 @@ fn a_lookup_of_format_2_rounds_to_float32_and_later_formats_are_refused() {
     let read = PlanFile::read(&file(2)).unwrap();
     assert_eq!(read.plan.features_of(&[Value::Number(0.0), Value::Number(0.1)])[1], 1.0);
     assert!(read.probes()[1].refuses(Value::Number(0.100_001)));
-    assert!(PlanFile::read(&file(4)).unwrap_err().to_string().contains("it has format 4"));
+    assert!(PlanFile::read(&file(5)).unwrap_err().to_string().contains("it has format 5"));
+}
+
+#[test]
+fn a_logit_clips_its_probabilities() {
+    let (mut header, data) = header_and_data();
+    header["outputs"][1]["steps"] = json!([{ "divide": "2.0" }, { "logit": "0.125" }]);
+    let read = PlanFile::read(&file(&header, &data)).unwrap();
+
+    // The probabilities are 1 and 0, and then 0.25 and 0.75.
+    let found = outputs(&read, &[(40.0, Some("pro")), (f64::NAN, Some("pro"))]).unwrap();
+    let expected = [7.0_f64, 1.0 / 7.0, 1.0 / 3.0, 3.0].map(f64::ln);
+    assert_eq!(found[1].len(), expected.len());
+    assert!(found[1].iter().zip(expected).all(|(one, other)| (one - other).abs() < 1e-12), "{found:?}");
 }
 
 #[test]
@@ -143,6 +156,7 @@ proptest! {
         in_data in prop::collection::vec((any::<prop::sample::Index>(), prop_oneof![0..4_u8, any::<u8>()]), 0..3),
         is_linear: bool,
         steps in prop::collection::vec(prop::sample::select(vec![
+            json!({ "logit": "2.0" }),
             json!("link"), json!("softmax"), json!("with_complement"), json!("normalize"), json!("best"), json!({ "take": 1 }),
             json!({ "calibrate": [{ "isotonic": { "x": [0, 8], "y": [8, 8] } }, { "sigmoid": ["nan", "inf"] }] }),
         ]), 0..3),

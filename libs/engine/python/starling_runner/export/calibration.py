@@ -2,10 +2,16 @@
 
 from typing import Any
 
+import numpy
+
+from ..loaded import Version
 from ..loaders.misreads import calibrates_probabilities
 from .plan_file import Exported, Output, Prevented, Step, part
 from .rows import Exporter, Rows
 from .trees import LIBRARY
+
+# From this feature level on, every node reads plans with the step `logit`.
+LOGIT_SINCE = 21
 
 
 def export_calibrated(model: Any, rows: Rows, export_estimator: Exporter) -> Exported:
@@ -17,9 +23,10 @@ def export_calibrated(model: Any, rows: Rows, export_estimator: Exporter) -> Exp
             raise Prevented("it has a fold that lacks a class")
         with part("its calibrated classifier"):
             exported = export_estimator(fold.estimator, rows)
-            steps = [*scores_of(fold.estimator, exported), *calibration(fold, model.method)]
-            if model.method == "sigmoid" and calibrates_probabilities() and hasattr(fold.estimator, "predict_proba"):
-                raise Prevented("it has a logit that only Python computes")
+            steps = scores_of(fold.estimator, exported)
+        if model.method == "sigmoid" and calibrates_probabilities() and hasattr(fold.estimator, "predict_proba"):
+            steps += logit(fold.estimator.predict_proba(rows.example.copy()).dtype)
+        steps += calibration(fold, model.method)
         members.append({**exported.members[0], "steps": steps})
     # The outputs of a plan with one member have all steps.
     steps = members[0]["steps"] if len(members) == 1 else []
@@ -40,6 +47,14 @@ def scores_of(classifier: Any, exported: Exported) -> list[Step]:
         raise Prevented(f"it has a `{method}` that only Python computes")
     steps = list(output.steps)
     return [*steps, {"take": 1}] if method == "predict_proba" and len(classifier.classes_) == 2 else steps
+
+
+def logit(dtype: Any) -> list[Step]:
+    """The probabilities are clipped, and the logits rounded, in their own precision."""
+    if Version.read().lowest_level < LOGIT_SINCE:
+        raise Prevented("some nodes run a release that cannot compute its calibration")
+    step: Step = {"logit": float(numpy.finfo(dtype).eps)}
+    return [step, "to_single"] if dtype == "float32" else [step]
 
 
 def calibration(fold: Any, method: str) -> list[Step]:

@@ -150,11 +150,20 @@ def format_of(plan: dict[str, Any]) -> int:
         "output": {key for output in outputs for key in output},
         "step": {name_of(step) for one in (*members, *outputs) for step in one["steps"]},
     }
+    if has_logit(plan):
+        return 4
     of_parts = (block for one in (*members, *plan.get("projections", ())) for block in one["features"])
     blocks = [*of_parts, *plan.get("checked", ())]
     if "added" in plan or "features" in used["predictor"] or any("refuse_not_positive" in one["ops"] for one in blocks):
         return 3
     return 1 if all(names <= set(FORMAT_1[kind].split()) for kind, names in used.items()) else 2
+
+
+def has_logit(value: Any) -> bool:
+    """Steps are also inside joins, further scores and the predictions that own code reads."""
+    if isinstance(value, dict):
+        return isinstance(value.get("logit"), float) or any(map(has_logit, value.values()))
+    return isinstance(value, (list, tuple)) and any(map(has_logit, value))
 
 
 def write(file: str, plan: dict[str, Any]) -> None:

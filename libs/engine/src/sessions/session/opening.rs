@@ -178,7 +178,9 @@ impl ModelSession {
                 })
             }
             ModelKind::Trees => {
-                Ok(Self::from_trees(&TreeSession::new(native::open_compiled(path)?, options.threads)))
+                let session = TreeSession::new(native::open_compiled(path)?, options.threads);
+                session.check_level(runtime.lowest_level)?;
+                Ok(Self::from_trees(&session))
             }
             ModelKind::Python => Self::open_python(runtime, path, options),
         }
