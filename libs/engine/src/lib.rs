@@ -49,7 +49,7 @@ pub use python::EQUALS_TRAINING;
 pub use python::model_env::ModelEnv;
 pub use python::model_log::ExceptionLog;
 pub use python::sample_file::{SAMPLE_TABLES, SampleReader, prediction_tables, set_sample_reader};
-pub use python::settings::{PythonSettings, has_fallen_back};
+pub use python::settings::PythonSettings;
 pub use python::variables::is_reserved_variable;
 pub use runtime::{EngineContext, EngineOptions};
 pub use signature::Inspection;

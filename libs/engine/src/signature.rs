@@ -111,7 +111,7 @@ pub(crate) fn read(
     let mut signature = with_trial_shapes(declared, session.output_kinds(), &finding);
     let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_names];
     let mut notes = session.notes().clone();
-    notices.extend(notes.warnings().cloned().map(Some));
+    notices.extend(notes.faults.iter().cloned().map(Some));
 
     if settings.max_memory_bytes.is_some() && !session.has_process() {
         let is_loaded_by_python = needs_python && session.compilation().is_some();
@@ -132,8 +132,10 @@ pub(crate) fn read(
         if !is_refuted && declared_batching::notice(session.may_mix_rows(), settings).is_some() {
             let is_code = matches!(PythonModelFormat::new(path), Ok(Some(PythonModelFormat::Code)));
             notes.speed.push(declared_batching::advice(is_code, session.is_stateless_process()).to_owned());
-        } else {
+        } else if declared_batching::declared_rows(settings).is_some_and(|rows| rows > 1) {
             notices.push(notice);
+        } else if !is_refuted {
+            notes.speed.extend(notice);
         }
     }
 
@@ -182,7 +184,9 @@ fn inspect_declared(
     let signature = session.declared().clone();
     golden::try_on(runtime, session, &signature, path)?;
     let mut notices = Vec::from_iter(unused_settings::notice(settings, signature.batchable));
-    notices.extend(session.notes().warnings().cloned());
+    notices.extend(session.notes().faults.iter().cloned());
+    // Only a push sends the sample to a service, so no later load finds these details.
+    notices.extend(session.remote().into_iter().flat_map(|_| session.notes().details.clone()));
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
     Ok(Inspection {
         notice,

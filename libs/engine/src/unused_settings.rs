@@ -1,5 +1,5 @@
 //! Finds settings of a version that have no effect, because of its model or of another setting. The user who
-//! pushes the version gets a warning. Pure.
+//! pushes the version gets a note. Pure.
 
 use starling_domain::models::{DeviceKind, InstanceMode, VersionSettings};
 

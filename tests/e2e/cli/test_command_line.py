@@ -129,7 +129,7 @@ class CommandLine(unittest.TestCase):
 
         code, said = refused(*push, folder / "identity.onnx")
         self.assertEqual(code, 0, said)
-        self.assertIn("warning: v3 has the bytes and settings of v1; if one is enough: `starling model delete second --version v3`", said)
+        self.assertNotIn("warning", said)
         self.assertIn("second v1 (ordinal 1) already holds these bytes", node.run(*push, folder / "identity.onnx", "--label", "v1"))
         versions = json.loads(node.run("get", "versions", "second", "-o", "json"))
         self.assertEqual([version["label"] for version in versions], ["v1", "v2", "v3"])

@@ -60,7 +60,7 @@ pub struct NodeReadiness {
     pub engines: OrdMap<VersionId, String>,
     /// Loaded Python models, each with the versions of Python and of its packages.
     pub packages: OrdMap<VersionId, String>,
-    /// Loaded versions with notes of their load. The report of a peer has its faults among the warnings.
+    /// Loaded versions with notes of their load.
     pub notes: OrdMap<VersionId, Notes>,
     pub envs: OrdMap<VersionId, EnvReport>,
     /// Loaded classifiers that name their classes.
@@ -161,7 +161,7 @@ impl NodeReadiness {
 
     /// Whether the version is loaded with different packages than its files ask for, because those have failed.
     pub fn has_fallen_back(&self, id: VersionId) -> bool {
-        self.notes.get(&id).is_some_and(|notes| starling_engine::has_fallen_back(&notes.warnings))
+        self.notes.get(&id).is_some_and(Notes::has_fallen_back)
     }
 
     /// Removes a version from every part of the report.

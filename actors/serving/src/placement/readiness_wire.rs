@@ -50,7 +50,7 @@ impl NodeReadiness {
                     classes: output_classes::to_wire(classes),
                     packages: self.packages.get(&id).cloned().unwrap_or_default(),
                     remote: self.remotes.get(&id).cloned().unwrap_or_default(),
-                    warnings: notes.warnings().cloned().collect(),
+                    warnings: notes.faults,
                     speed: notes.speed,
                     details: notes.details,
                     env_hash: self.envs.get(&id).map(|env| env.hash.clone()).unwrap_or_default(),
@@ -84,6 +84,8 @@ impl NodeReadiness {
     pub(crate) fn faults_to_wire(&self, this_node: NodeId) -> Vec<VersionFault> {
         let of_loads =
             self.notes.iter().flat_map(|(id, notes)| notes.faults.iter().map(move |it| (id, it.clone())));
+        // A fallback is a finding of its own.
+        let of_loads = of_loads.filter(|(_, fault)| !Notes::is_fallback(fault));
         let of_envs = self.envs.iter().filter(|(_, env)| !env.failure.is_empty()).map(|(id, env)| {
             (
                 id,
@@ -126,10 +128,9 @@ impl NodeReadiness {
             let env = EnvReport { hash: version.env_hash.clone(), failure: version.env_failure.clone() };
             self.envs.extend((!env.hash.is_empty()).then_some((id, env)));
             let notes = Notes {
-                faults: Vec::new(),
+                faults: version.warnings.clone(),
                 speed: version.speed.clone(),
                 details: version.details.clone(),
-                warnings: version.warnings.clone(),
             };
             self.notes.extend((notes != Notes::default()).then_some((id, notes)));
             if !version.batching_notice.is_empty() {

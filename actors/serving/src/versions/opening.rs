@@ -173,7 +173,7 @@ fn record_properties(plan: &mut VersionPlan, session: &ModelSession) {
     let timeout = session.remote().and_then(|link| link.service().ok()?.timeout());
     if timeout.is_some_and(|timeout| plan.settings.max_run_time_millis > 0 && plan.max_run_time() < timeout) {
         plan.notes
-            .warnings
+            .details
             .push("maxRunTime is shorter than the service's timeout, and ends its calls first".to_owned());
     }
 }

@@ -114,7 +114,7 @@ impl RowInfluence {
         let notice = if requested {
             format!("requests share runs because max_batch or max_queue_delay asks for it, but {found}")
         } else {
-            format!("requests run one by one, because {found}; a max_batch above 1 batches them anyway")
+            format!("set a max_batch above 1; without it, requests run one by one, because {found}")
         };
         (requested, Some(notice))
     }

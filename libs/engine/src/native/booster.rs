@@ -112,22 +112,22 @@ impl BoosterFile {
             .iter()
             .map(|ambiguity| format!("its predictions may be wrong, so push it again: {ambiguity}"))
             .collect();
-        let mut warnings = Vec::from_iter(booster.warning.take());
+        let mut details = Vec::from_iter(booster.warning.take());
 
-        // Only XGBoost needs this warning. LightGBM stores the categories of every pandas column, so a feature without
+        // Only XGBoost needs this note. LightGBM stores the categories of every pandas column, so a feature without
         // stored categories was trained on plain numbers.
         if self.is_xgboost && !booster.coded_features.is_empty() {
             let names = booster.feature_names.as_deref().unwrap_or_default();
             let listed = booster.coded_features.iter().filter_map(|feature| names.get(*feature));
             let listed: Vec<String> = listed.take(LISTED_MAX).map(|name| format!("'{name}'")).collect();
-            warnings.push(format!(
+            details.push(format!(
                 "the file does not store the categories of {}, so requests must send their codes (0, 1, 2 and so \
                  on); to send the values, {CATEGORIES_ADVICE}",
                 listed.join(", ")
             ));
         }
 
-        Ok(Notes { faults, warnings, ..Notes::default() })
+        Ok(Notes { faults, details, ..Notes::default() })
     }
 
     /// Fails if the folder has other files that affect the model. Example inputs change the signature. Requirements

@@ -107,7 +107,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
         with_commas(check.test_rows)
     ));
     let untested = plan.own_code.as_ref().and_then(|code| code.branches.get(check.untested_branch?));
-    notes.warnings.extend(untested.map(|(_, location)| {
+    notes.details.extend(untested.map(|(_, location)| {
         bounded(format!("The test rows took only one side of a condition {location}; add a row for the other side to the sample."))
     }));
     let needs_rows = check.needs_rows;
@@ -169,7 +169,7 @@ pub(super) mod tests {
         let rules = json!({ "accepts_null": true, "is_table": true, "parameters": [], "categories": {}, "ignored": [1] });
         json!({
             "inputs": [tensor("x", "FP64"), { "name": "note", "datatype": "BYTES", "shape": [-1, 1], "optional": true }],
-            "outputs": [tensor("output", "FP64")], "input_rules": rules, "feature_names": [], "warnings": [],
+            "outputs": [tensor("output", "FP64")], "input_rules": rules, "feature_names": [],
         })
     }
 

@@ -36,6 +36,8 @@ pub(crate) struct Description {
     /// See [`crate::json_outputs`].
     pub json_outputs: Vec<String>,
     pub notes: Notes,
+    /// Says which libraries have saved the model in other versions than those that run it.
+    writers: Option<String>,
     /// Python and the imported packages, with their versions.
     pub packages: String,
     /// Each package as `name==version` on a line, if Starling has installed the environment.
@@ -77,6 +79,7 @@ struct Described {
     json_outputs: Vec<String>,
     #[serde(flatten)]
     notes: Notes,
+    writers: Option<String>,
     #[serde(default)]
     packages: String,
     environment: Option<Vec<String>>,
@@ -129,6 +132,7 @@ impl Description {
             classes,
             json_outputs: read.json_outputs,
             notes: read.notes.bounded(),
+            writers: read.writers.map(bounded),
             packages: bounded(read.packages),
             environment: read.environment.map(|packages| packages.join("\n")),
             has_own_threads: read.has_own_threads,
@@ -141,13 +145,14 @@ impl Description {
         })
     }
 
-    /// The suffix of the engine note; empty if no training predictions were supplied.
+    /// The end of the engine note, about the training predictions and the libraries' versions. May be empty.
     pub(crate) fn trained_note(&self) -> String {
-        match self.trained_rows {
+        let compared = match self.trained_rows {
             0 => String::new(),
             1 => format!("; {EQUALS_TRAINING} on 1 row"),
             rows => format!("; {EQUALS_TRAINING} on {rows} rows"),
-        }
+        };
+        compared + &self.writers.as_ref().map(|writers| format!("; {writers}")).unwrap_or_default()
     }
 }
 

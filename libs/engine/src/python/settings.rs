@@ -54,14 +54,6 @@ pub struct PythonSettings {
     pub is_node: bool,
 }
 
-/// The first words of the runner's warning about a fallback. Nodes of the last release send them too.
-const FALLBACK_WARNING: &str = "This version does not load in the environment that its files describe";
-
-/// Whether a version with these warnings runs with different packages than its files ask for.
-pub fn has_fallen_back(warnings: &[String]) -> bool {
-    warnings.iter().any(|warning| warning.starts_with(FALLBACK_WARNING))
-}
-
 impl PythonSettings {
     /// Runs models on the CPU, with the packages and the byte code that the interpreter has.
     pub fn new(interpreter: PathBuf) -> Self {
@@ -92,7 +84,7 @@ impl PythonSettings {
             max_memory_bytes,
             declared_rows,
             packages: version.packages.as_deref().map(str::to_owned),
-            output_forms: OutputForms::of(version),
+            output_forms: OutputForms::from_version(version),
             forbids_fallback,
             ..self
         }

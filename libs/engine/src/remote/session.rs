@@ -137,7 +137,7 @@ impl RemoteSession {
             kinds,
             classes,
             sample,
-            notes: Notes { warnings, ..Notes::default() },
+            notes: Notes { details: warnings, ..Notes::default() },
             contract,
         });
         Ok(Self { version, requests: Vec::new(), terms: CallMetadata::default() })

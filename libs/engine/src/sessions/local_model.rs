@@ -235,7 +235,7 @@ impl LocalModel {
         self.has_compiled_code
     }
 
-    /// See [`crate::Notes::warnings`].
+    /// See [`crate::Notes::faults`].
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
@@ -576,7 +576,7 @@ fn has_saved_format(path: &Path) -> bool {
 }
 
 fn warnings_for(session: &ModelSession, path: &Path, device: Device) -> Vec<String> {
-    let mut warnings = Vec::from_iter(session.notes().warnings().cloned());
+    let mut warnings = session.notes().faults.clone();
     if !device.is_gpu() && GpuOptions::read(path).is_ok_and(|options| !options.is_empty()) {
         warnings.push(WITHOUT_EFFECT.to_owned());
     }

@@ -109,6 +109,7 @@ fn a_registered_version_is_loaded_on_every_node() {
 fn a_node_falls_back_to_other_packages_only_while_no_peer_may_serve_the_declared_ones() {
     let fallback = "This version does not load in the environment that its files describe, so it runs on";
     let mut input = Scene::from_nodes(2);
+    let notes = starling_engine::Notes { faults: vec![fallback.to_owned()], ..Default::default() };
     let id = input.push();
     let this = input.nodes[0];
     let peer = input.nodes[1];
@@ -123,14 +124,14 @@ fn a_node_falls_back_to_other_packages_only_while_no_peer_may_serve_the_declared
     input.report(peer, |report| report.installs_nothing = true);
     assert!(may_fall_back(&input));
     input.report(peer, |report| report.installs_nothing = false);
-    input.report(peer, |report| report.warnings.extend([(id, vec![fallback.to_owned()])]));
+    input.report(peer, |report| report.notes.extend([(id, notes.clone())]));
     assert!(may_fall_back(&input));
 
     input.has("digits", id.ordinal, LocalPhase::Loaded { is_recent: false });
     input.peer_has(this, id);
-    input.report(this, |report| report.warnings.extend([(id, vec![fallback.to_owned()])]));
+    input.report(this, |report| report.notes.extend([(id, notes.clone())]));
     assert!(input.plan_of(this).withdraw.is_empty());
-    input.report(peer, |report| report.warnings.clear());
+    input.report(peer, |report| report.notes.clear());
     assert_eq!(input.plan_of(this).withdraw, [id].into());
 }
 

@@ -247,19 +247,15 @@ async fn push_file(
     if let Some(duplicate_label) = duplicate_label
         && changed
     {
-        // A version with the same files is not a duplicate if its Python requirements resolved to other packages.
+        // The Python requirements of the same files may resolve to other packages.
         let current_versions = self::versions(&mut client, model).await.unwrap_or_default();
         let packages =
             |label: &str| current_versions.iter().find(|it| it.label == label).map(|it| &it.locked_packages);
-        output::note(&if packages(&label) == packages(&duplicate_label) {
-            format!(
-                "warning: {label} has the bytes and settings of {duplicate_label}; if one is enough: `starling model delete {model} --version {label}`"
-            )
-        } else {
-            format!(
+        if packages(&label) != packages(&duplicate_label) {
+            output::note(&format!(
                 "{label} has the files of {duplicate_label}, but other packages; `starling describe version {model} {label}` lists them"
-            )
-        });
+            ));
+        }
     }
 
     wait_and_report(server, &mut client, args, &label).await
@@ -368,7 +364,7 @@ async fn delete(server: &str, args: DeleteModelArgs) -> Result<(), CliError> {
     output::print_done(&format!("{model} {version} is deleted"))
 }
 
-/// Sends the file in chunks, with a progress bar on a terminal, and prints the node's warnings. The node
+/// Sends the file in chunks, with a progress bar on a terminal, and prints the node's notes. The node
 /// reads at its own pace, so at most a few chunks are in memory.
 pub async fn upload(
     client: &mut AdminClient<Channel>,
@@ -380,7 +376,7 @@ pub async fn upload(
     artifact.notes().iter().for_each(|line| output::note(line));
     let answer = send(model, label, settings, artifact, |parts| client.push_version(parts)).await?;
     if !answer.notice.is_empty() {
-        output::note(&format!("warning: {model} {}: {}", answer.label, answer.notice));
+        output::note(&format!("note: {model} {}: {}", answer.label, answer.notice));
     }
     if !answer.speed_note.is_empty() {
         output::note(&format!("note: {}", answer.speed_note));

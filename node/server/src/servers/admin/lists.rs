@@ -324,7 +324,7 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
 
     let classes = running.inference.classes(model, version);
     let notes = running.inference.notes(model.name.as_str(), version.ordinal.get());
-    let warnings = BTreeSet::from_iter(notes.iter().flat_map(|notes| notes.warnings().cloned()));
+    let warnings = BTreeSet::from_iter(notes.iter().flat_map(|notes| notes.faults.iter().cloned()));
     let details = notes.iter().flat_map(|notes| notes.details.iter().cloned().chain(notes.speed_note()));
     VersionWire {
         model: model.name.to_string(),

@@ -53,14 +53,19 @@ pub(super) struct PushMetadata {
 impl PushMetadata {
     /// The version whose callers the new one is to serve, and from which it inherits what they rely on.
     fn predecessor<'a>(&self, state: &'a State) -> Option<&'a Version> {
-        let model = state.models.get(self.model.as_str()).filter(|_| !self.default_settings)?;
+        if self.default_settings {
+            return None;
+        }
+        let model = state.models.get(self.model.as_str())?;
         live(model, state.routes.get(self.model.as_str())?)
     }
 
     /// A remote service gets the caller's own body, so it inherits no order.
     pub(super) fn column_order(&self, state: &State, signature: &Signature, is_remote: bool) -> Vec<String> {
-        let predecessor = self.predecessor(state).filter(|_| !is_remote);
-        predecessor.map(|live| live.column_order_for(signature)).unwrap_or_default()
+        match self.predecessor(state) {
+            Some(live) if !is_remote => live.column_order_for(signature),
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -121,7 +126,7 @@ pub(crate) async fn push(
     let notice = notice.unwrap_or_default();
     if !notice.is_empty() {
         let label = announced.label.as_ref().map(ToString::to_string);
-        tracing::warn!(model = %announced.model, label, "{notice}");
+        tracing::info!(model = %announced.model, label, "{notice}");
     }
 
     let (digest, size_bytes) =
@@ -330,7 +335,7 @@ pub(super) async fn inspect_upload(
 ) -> Result<Inspection, Status> {
     let state = node.running()?.consensus.applied().state;
     let level = supported_level(&state);
-    let forms = announced.predecessor(&state).map(OutputForms::of).unwrap_or_default();
+    let forms = announced.predecessor(&state).map(OutputForms::from_version).unwrap_or_default();
     let runtime = runtime_for(node, announced.model.as_str())?.with_output_forms(forms);
     inspect_in(runtime, node, caller, file, announced.settings, move |folder: &Path| {
         if bundle::needs_entry(folder) {
