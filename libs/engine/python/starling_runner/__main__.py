@@ -10,7 +10,7 @@ import sys
 
 from . import byte_code, errors, home, process, versions
 from .environments import packages, writers
-from .loaders import hints, imports, misreads, models, outside_files, probabilities, trained, unused_files
+from .loaders import hints, imports, misreads, models, outside_files, probabilities, trained
 from .fingerprint import fingerprint
 from .loaded import Version
 from .loaders.independence import LIBRARIES
@@ -59,9 +59,6 @@ def main():
         versions.stop_heeding()
         probabilities.check(runs)
         read_files.report(own_code.outside_modules())
-        has_unused = is_saved and unused_files.warn(order["file"], [*step_files, *read_files.read], runs.loaded.call)
-        if order["kind"] != "code":
-            trained.ask_for_them(has_unused or runs.loaded.is_joined, Version.read())
         plan = plan_of(runs, order)
         if runs.loaded.is_stateless:
             skip_argument_checks()

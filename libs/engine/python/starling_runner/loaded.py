@@ -162,8 +162,6 @@ class Loaded:
     absent_as: dict[str, Any] = field(default_factory=dict)
     # Whether the sample only has the right types, and no values like those of the training.
     is_sample_made_up: bool = False
-    # Whether Starling has joined it from several saved objects.
-    is_joined: bool = False
 
     @property
     def is_stateless(self) -> bool:

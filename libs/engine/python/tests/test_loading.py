@@ -9,7 +9,6 @@ import numpy as np
 import pandas as pd
 from fake_node import Refused, RunnerTest
 from sklearn.linear_model import LogisticRegression
-from sklearn.preprocessing import StandardScaler
 
 ROWS = pd.DataFrame({"age": [20.0, 30.0, 50.0, 60.0], "calls": [4.0, 3.0, 1.0, 0.0]})
 MODEL = LogisticRegression().fit(ROWS, ["leaves", "leaves", "stays", "stays"])
@@ -49,19 +48,6 @@ class Loading(RunnerTest):
         expected = r"TypeError: .* called `predict` .* DataFrame of shape \(4, 2\).* model.py"
         self.assertRegex(self.refusal(files, file="model.pkl"), expected)
         self.assertRegex(self.refusal({"model.py": "open('a.pt')"}), "'a.pt'.* the version does not have this file")
-
-    def test_a_scaler_next_to_a_network_is_served_with_advice(self):
-        networks = {"a.h5": b"\x89HDF", "a.onnx": b"\x08", "a.pt": pickle.dumps(0x1950A86A20F9469CFC6C, protocol=2)}
-        for name, contents in networks.items():
-            warnings = self.load({"s.pkl": StandardScaler().fit(ROWS), name: contents}, file="s.pkl").warnings
-            self.assertRegex(warnings, f"not load {name}.* features, not predictions")
-            self.assertEqual("--steps" in warnings, name == "a.onnx")
-            self.assertEqual("add a model.py" in warnings, name != "a.onnx")
-
-    def test_a_file_that_the_model_reads_is_not_called_unused(self):
-        code = "import joblib\nmodel = joblib.load('inner.pkl')\n"
-        files = {"model.pkl": b"\x80\x02cscoring\nmodel\n.", "scoring.py": code, "inner.pkl": MODEL}
-        self.assertEqual(self.load(files, steps=["model.pkl"]).warnings, "")
 
 
 if __name__ == "__main__":

@@ -1,22 +1,19 @@
 """A model equals the one that was trained, or the push says why it may not."""
 
 import copy
-import gzip
-import io
 import json
 import pickle
+import re
+import shlex
 import unittest
 import warnings
 from types import SimpleNamespace
 from unittest import mock
 
-import joblib
-import lightgbm
 import numpy as np
 import pandas as pd
 import pytest
 import scipy.sparse
-import skops.io
 from fake_node import Refused, RunnerTest
 from sklearn import calibration, linear_model, naive_bayes, preprocessing
 from sklearn.feature_extraction.text import CountVectorizer, TfidfVectorizer
@@ -34,7 +31,6 @@ MODEL = linear_model.LogisticRegression().fit(SCALER.transform(ROWS), NAMES)
 LABELS, SHARES = MODEL.predict(SCALER.transform(ROWS)), MODEL.predict_proba(SCALER.transform(ROWS))
 STEPS = {"scaler.pkl": SCALER, "model.pkl": MODEL}
 TEXTS = [" ".join(RANDOM.choice(list("abcdefgh"), RANDOM.integers(3, 12)) + "x") for _ in range(60)]
-ASKS = "Nothing shows that this equals the model that was trained"
 
 
 def saved_by(version, model):
@@ -93,12 +89,6 @@ class Predictions(RunnerTest):
         files = STEPS | {"sample-predictions.csv": pd.DataFrame({"prediction": LABELS})}
         self.assertIn("give them by `--sample FILE`", self.refusal(files, steps=list(STEPS)))
 
-    def test_the_push_asks_for_them_where_it_has_reason_to_doubt(self):
-        whole = make_pipeline(SCALER, MODEL)
-        self.assertEqual(self.load({"m.pkl": whole}, file="m.pkl").warnings, "")
-        self.assertIn(ASKS, self.load(STEPS, steps=list(STEPS)).warnings)
-        self.assertIn(ASKS, self.load({"m.pkl": saved_by("1.5.2", whole)}, file="m.pkl").warnings)
-
 
 class NestedPredictions(RunnerTest):
     libraries = ("pandas",)
@@ -143,32 +133,28 @@ class NestedPredictions(RunnerTest):
 class UnusedObjects(RunnerTest):
     libraries = Predictions.libraries
 
-    @pytest.mark.long
-    def test_each_is_named_whatever_its_form(self):
-        def written(write):
-            write(buffer := io.BytesIO())
-            return buffer.getvalue()
+    def test_a_transformer_that_is_no_step_is_refused_with_the_complete_steps(self):
+        names = preprocessing.LabelEncoder().fit(NAMES)
+        model = linear_model.LogisticRegression().fit(SCALER.transform(ROWS), names.transform(NAMES))
+        files = {"all.pkl": {"names": names, "model": model, "scaler": SCALER}}
+        refusal = self.refusal(files, steps=["all.pkl#model"])
+        self.assertIn("no step uses all.pkl#names, all.pkl#scaler", refusal)
+        [advised] = shlex.split(re.search("`--steps (.*?)`", refusal)[1])
+        self.assertEqual(list(self.load(files, steps=advised.split(",")).predict(ROWS)["label"]), list(LABELS))
 
-        booster = lightgbm.train({"verbose": -1}, lightgbm.Dataset(ROWS, ROWS.age), 1).model_to_string()
-        for forms in [
-            {
-                f"old/{one}": written(lambda file, one=one: joblib.dump(SCALER, file, (one, 3)))
-                for one in ("gzip", "xz")
-            },
-            {"a": pickle.dumps(SCALER, 0), "b.dat": skops.io.dumps(SCALER), "c": gzip.compress(booster.encode())},
-            {
-                "means": written(lambda file: np.save(file, SCALER.mean_)),
-                "z": written(lambda it: joblib.dump(1, it, 3)),
-            },
-        ]:
-            others = {"rows.csv.gz": gzip.compress(b"a\n1\n"), "features.py": "import sklearn.base", "empty": b""}
-            warnings = self.load({"model.pkl": MODEL, **forms, **others}, file="model.pkl").warnings
-            self.assertIn(f"Starling does not load {'; '.join(sorted(forms))}. ", warnings)
-            self.assertIn(ASKS, warnings)
+    def test_training_predictions_waive_that_and_a_stored_version_has_a_fault(self):
+        model = linear_model.Ridge().fit(ROWS, ROWS.age)
+        files = {"all.pkl": {"scaler": SCALER, "model": model}, "sample.csv": ROWS}
+        table = {"sample-predictions.csv": pd.DataFrame({"prediction": model.predict(ROWS)})}
+        pushed = self.load(files | table, steps=["all.pkl#model"])
+        self.assertEqual(pushed.faults, "")
+        stored = self.load(files, steps=["all.pkl#model"], version={"registered": pushed.signature()})
+        self.assertIn("no step uses all.pkl#scaler", stored.faults)
 
-    def test_an_entry_that_is_no_step_is_named(self):
-        model = self.load({"all.pkl": {"scaler": SCALER, "model": MODEL, "rows": 3}}, steps=["all.pkl#model"])
-        self.assertIn("No step is all.pkl#scaler.", model.warnings)
+    def test_other_entries_and_the_parts_of_a_step_pass(self):
+        saved = {"whole": make_pipeline(SCALER, MODEL), "scaler": SCALER, "other": copy.copy(MODEL), "rows": ROWS}
+        model = self.load({"all.pkl": saved}, steps=["all.pkl#whole"])
+        self.assertEqual((model.faults, model.details), ("", ""))
 
 
 class OldLibraries(unittest.TestCase):

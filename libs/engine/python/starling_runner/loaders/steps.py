@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from .. import versions
 from ..errors import NotServable
 from ..loaded import Loaded, Version
 from . import (
@@ -23,6 +22,7 @@ from . import (
     independence,
     matrix_forms,
     step_links,
+    trained,
 )
 from .column_steps import ForColumns
 from .features import LISTED_MAX, Estimator, listed, same_name
@@ -64,7 +64,7 @@ def ways_of_object(model: Any, version: Version) -> Ways:
 
 def ways_to_call(stated: Sequence[dict[str, Any]], version: Version) -> Ways:
     """`stated` is as `Step` in libs/engine/src/bundle/steps.rs has it."""
-    steps, has_unused = read_steps(stated, version)
+    steps = read_steps(stated, version)
     chains.check(steps[0].saved, steps[-1].saved, version)
     if chains.needs_transform(steps[-1].saved, version):
         from sklearn.preprocessing import FunctionTransformer
@@ -86,14 +86,12 @@ def ways_to_call(stated: Sequence[dict[str, Any]], version: Version) -> Ways:
             loaded,
             call=loaded.call and replace(loaded.call, library=last.library, ending=ending),
             doubt=loaded.doubt or independence.doubt_about(ending and ending.calibrator),
-            is_joined=len(steps) > 1 or has_unused or version.follows_a_model,
         )
 
     return (functools.partial(prepare, way) for way in ways)
 
 
-def read_steps(stated: Sequence[dict[str, Any]], version: Version) -> tuple[list[Step], bool]:
-    """Also says whether their files have estimators that are no steps."""
+def read_steps(stated: Sequence[dict[str, Any]], version: Version) -> list[Step]:
     read, steps, form = functools.cache(estimators.read_object), [], None
     for place, one in enumerate(stated):
         file, key = one["file"], one["key"]
@@ -111,17 +109,35 @@ def read_steps(stated: Sequence[dict[str, Any]], version: Version) -> tuple[list
             step = step_in(read(file), file, key, one.get("columns"))
         steps.append(replace(step, form=form))
         form = None
-    used = {id(step.saved) for step in steps}
-    files = dict.fromkeys(one["file"] for one in stated if one["file"] and one["key"] is not None)
-    unused = [
-        f"{file}#{key}"
-        for file in files
-        for key, it in entries_of(read(file)).items()
-        if is_estimator(it) and id(it) not in used
-    ]
-    if unused:
-        versions.warn(f"No step is {versions.some_of(unused)}. If the model needs it, add it to --steps.")
-    return steps, bool(unused)
+    # In a chain, the pickles on the other side of a network may use the other entries.
+    if not version.follows_a_model and not version.precedes_a_model:
+        files = dict.fromkeys(one["file"] for one in stated if one["file"] and one["key"] is not None)
+        entries = {f"{file}#{key}": entry for file in files for key, entry in entries_of(read(file)).items()}
+        refuse_unused(entries, steps, version)
+    return steps
+
+
+def refuse_unused(entries: dict[str, Any], steps: Sequence[Step], version: Version) -> None:
+    """Refuses the transformers among the entries that are neither a step nor part of one."""
+    used = set(map(id, encoders.objects_within([step.saved for step in steps]))) if entries else set()
+    unused = {
+        name: type(entry).__name__ in OF_LABELS
+        for name, entry in entries.items()
+        if is_estimator(entry) and hasattr(entry, "transform") and not hasattr(entry, "predict")
+        if id(entry) not in used
+    }
+    if not unused:
+        return
+
+    complete = [name for name, is_of_labels in unused.items() if not is_of_labels]
+    for step in steps:
+        complete += filter(None, [step.form, step.name])
+    complete += [name for name, is_of_labels in unused.items() if is_of_labels]
+    trained.refuse_unless_compared(
+        f"no step uses {listed(list(unused))}, a saved transformer. If predictions need it, name all steps in their "
+        f"order, as in `--steps {shlex.quote(','.join(complete))}`. Otherwise save the file without it",
+        version,
+    )
 
 
 def threshold_of(word: str) -> float:

@@ -3,6 +3,7 @@ are whole, in the right order, and read as they were written."""
 
 import contextlib
 import csv
+import glob
 import json
 import math
 import os
@@ -13,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from .. import versions
-from ..errors import Misfit
+from ..errors import MODEL, Misfit
 from ..loaded import Version
 from ..serving import answers, json_values
 
@@ -88,10 +89,15 @@ def compare_by_value(runs: Any, kind: str, version: Version, first_error: Misfit
         raise (error if version.registered is None else first_error) from None
 
 
-def ask_for_them(is_in_doubt: bool, version: Version) -> None:
-    can_compare = version.registered is None and not version.precedes_a_model
-    if can_compare and not is_given() and (is_in_doubt or versions.differing):
-        versions.warn(f"Nothing shows that this equals the model that was trained. {HOW_TO_GIVE}.")
+def refuse_unless_compared(problem: str, version: Version, is_code: bool = False) -> None:
+    """For a reason to doubt the predictions, which ends with its remedy. A version with training predictions or golden
+    samples is refused anyway if it differs from them. The node compares the golden samples, after the load."""
+    if is_given() and not is_code or glob.glob("golden/*.json", root_dir=MODEL):
+        return
+    takes_golden = is_code or version.precedes_a_model
+    flags = "--golden FILE" if takes_golden else "--sample ROWS --sample-predictions FILE"
+    text = f"{problem}. Or show that it predicts as in training, with `{flags}`"
+    version.refuse_or_warn(text, f"The model's predictions may be wrong, because {text}.")
 
 
 def read() -> Predictions:
