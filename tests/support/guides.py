@@ -27,7 +27,7 @@ from pathlib import Path
 
 import numpy
 import pandas
-from manual import PageTest, Step, steps_of
+from manual import WARNING, PageTest, Step, steps_of
 from skl2onnx import convert_sklearn
 from skl2onnx.common.data_types import FloatTensorType
 from sklearn.compose import make_column_transformer
@@ -159,8 +159,8 @@ def run_recipe(heading: str, check: str, node: Node, packages: str | None = None
         result = subprocess.run(
             command, cwd=folder, env=environment, capture_output=True, text=True, timeout=3 * HANG_SECONDS, check=False
         )
-    if result.returncode != 0:
-        raise AssertionError(f"the recipe {heading!r} failed:\n{result.stderr}")
+    if result.returncode != 0 or WARNING.search(result.stderr):
+        raise AssertionError(f"the recipe {heading!r} failed or warned:\n{result.stderr}")
 
 
 def write_model(path: Path, inputs: tuple[str, ...]) -> None:

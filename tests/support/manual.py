@@ -11,6 +11,8 @@ and each must exit with 0. Only these things differ from what the reader does:
 Each line of output that the page shows must appear in the real output, in the same order. `...` stands for any text.
 Numbers, times and digests may differ, except in a traffic split such as `v2=100`.
 
+A command that pushes a version must print no warning.
+
 With UPDATE_DOCS=1, output that does not match is replaced in the page instead of failing the test.
 """
 
@@ -35,6 +37,9 @@ POLL_SECONDS = 0.25
 UPDATE = bool(os.environ.get("UPDATE_DOCS"))
 # These commands only read state that takes a moment to settle, so they are repeated until the output matches.
 REPEATABLE = ("starling status", "starling get ", "starling describe ")
+PUSHES = re.compile(r"\bstarling (model push|release|apply)\b")
+# The tutorial releases a version again that it has rolled back, and is told so.
+WARNING = re.compile(r"^warning: (?!rollout .* was rolled back)", re.MULTILINE)
 SETS_UP_PYTHON = re.compile(r"pip install .*|(python3 -m venv \.venv && )?\. \S*\.venv/bin/activate")
 # What running an example leaves behind; see examples/.gitignore.
 GENERATED = shutil.ignore_patterns("starling-data", "*.onnx", "*.parquet", "scores.csv", "__pycache__")
@@ -193,6 +198,8 @@ class PageTest(unittest.TestCase):
             timeout=COMMAND_LIMIT_SECONDS,
         )
         self.assertEqual(done.returncode, 0, f"`{command}` printed\n{done.stdout}")
+        if PUSHES.search(command):
+            self.assertNotRegex(done.stdout, WARNING, f"`{command}` printed\n{done.stdout}")
         return done.stdout
 
     def start(self, command: str, environment: dict[str, str]) -> subprocess.Popen[bytes]:

@@ -153,19 +153,24 @@ class NativeTest(python_matrix.WarmNode):
         for name in (native, python):
             self.node.run("model", "delete", name)
 
-    def assert_equals_library(
-        self, model, table, must_compile=True, compares_python=True, may_warn=(), python_reason=""
-    ):
+    def assert_equals_library(self, model, table, must_compile=True, compares_python=True, python_reason=""):
         """Both engines must answer and refuse as the library does for the original table, also with odd values. The
-        sample has the table's types. `may_warn` has parts of expected warnings. Returns whether the model was compiled."""
+        sample has the table's types. Returns whether the model was compiled."""
         folder = self.saved(model)
         table.head().to_parquet(folder / "sample.parquet")
-        said = self.node.attempt("model", "push", folder.name, folder)
-        said = " ".join((said.stdout + said.stderr).split())
+
+        def push(*flags):
+            done = self.node.attempt("model", "push", folder.name, folder, *flags)
+            return " ".join((done.stdout + done.stderr).split())
+
+        said = push()
+        if "rounding may decide a tie" in said:
+            self.node.run("model", "delete", folder.name)
+            said = push("--engine", "native")
+            said = said if "is ready" in said else push()
         is_compiled = "is ready: native engine (equal to" in said
         self.assertTrue(is_compiled or not must_compile and "is ready" in said and python_reason in said, said)
-        for warning in said.split("warning")[1:]:
-            self.assertTrue(any(part in warning for part in ("rounding may decide a tie", *may_warn)), said)
+        self.assertNotIn("warning", said)
         names = [folder.name]
         if is_compiled and compares_python:
             names.append(f"{folder.name}-python")

@@ -105,6 +105,11 @@ class Node:
     def query(self, sql):
         return json.loads(self.run("query", sql, "-o", "json") or "[]")
 
+    def details(self, model, label="v1"):
+        """The facts about a version that a push does not print, one in each line."""
+        versions = json.loads(self.run("get", "versions", model, "-o", "json"))
+        return "\n".join(detail for one in versions if one["label"] == label for detail in one.get("details", ()))
+
     def post(self, path, body, headers=None):
         """Sends JSON; returns the status, the headers and the text of the response."""
         status, headers, text = self.ask("POST", path, json.dumps(body).encode(), headers)

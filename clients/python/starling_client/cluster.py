@@ -36,6 +36,8 @@ class Version:
     warnings: Sequence[str]
     # The name of its rollout, if a release has one.
     rollout: str | None
+    # What the client has noted while it saved the model, such as the files that it uploads.
+    notes: Sequence[str] = ()
 
 
 def connect(
@@ -366,10 +368,9 @@ class Cluster:
         saved: "Saved | None",
         messages: PushMessages,
     ) -> Version:
-        notes = saved.warnings if saved else []
+        notes = saved.notes if saved else []
         for note in notes:
-            # Notebooks often silence the module `warnings`.
-            show(f"warning: {note}")
+            show(f"note: {note}")
         try:
             result = self._json(*command, name, *map(os.fspath, paths), on_message=messages, **options)
         except StarlingError as error:
@@ -379,8 +380,8 @@ class Cluster:
         engine = result["engine"]
         if saved and saved.comparison:
             engine = f"{engine or 'ONNX Runtime'}; {saved.comparison}"
-        notes = notes + list(map(messages.reworded, result["warnings"]))
-        return Version(name, result["label"], engine, notes, result["rollout"])
+        warned = list(map(messages.reworded, result["warnings"]))
+        return Version(name, result["label"], engine, warned, result["rollout"], notes)
 
     def _summarize(self, version: Version) -> None:
         show(f"{version.model} {version.label} is ready" + (f": {version.engine}" if version.engine else ""))

@@ -28,6 +28,7 @@ class PushMessages:
     def reworded(self, text: str) -> str:
         """The user has no manifest, and has never seen the temporary folder."""
         text = re.sub(r"--max-batch (\d+)", r"max_batch=\1", text)
+        text = text.replace("`--engine native`", '`engine="native"`')
         text = re.sub(r"`--json-outputs ([^`]+)`", lambda flag: f"`json_outputs={as_list(flag[1])}`", text)
         model = os.path.join(self.temporary_folder, "model")
         return text.replace(model + os.sep, "").replace(model, "the model").replace(self.temporary_folder + os.sep, "")

@@ -40,7 +40,7 @@ class NetworkRows:
                 raise TypeError(f"the inputs {others} are not numeric")
 
     def drop(self, gives_nan: Any) -> list[str]:
-        """Leaves out the rows that show nothing about the network. Returns a warning if there are any."""
+        """Leaves out the rows that show nothing about the network. Returns a note if there are any."""
         if gives_nan.all():
             raise InvalidRequest("the network gives NaN for every row of `sample`; check the rows and its weights")
         if not gives_nan.any():

@@ -49,7 +49,7 @@ def save(model: Any, sample: Any, folder: Path, requirements: Any, code: Any, op
         del options["classes"]
     saved = save_network(net, steps, sample, folder, engine, classes, save_object)
     if saved.comparison and not steps and (requirements is not None or code is not None):
-        saved.warnings.append('An ONNX graph does not use `requirements` and `code`; they apply with engine="python".')
+        saved.notes.append('An ONNX graph does not use `requirements` and `code`; they apply with engine="python".')
     return saved
 
 
@@ -69,7 +69,7 @@ def save_network(
         is_text = isinstance(sample, numpy.ndarray) and sample.ndim == 1 and sample.dtype.kind == "O"
         saved = save_object(net.predict_on_batch if is_text else net, sample)
         if engine is None:
-            saved.warnings.append('The Keras model runs in Python; engine="onnxruntime" converts it to ONNX.')
+            saved.notes.append('The Keras model runs in Python; for more speed, pass engine="onnxruntime".')
         return saved
     if not is_keras:
         net = evaluation_copy(net)
@@ -81,7 +81,7 @@ def save_network(
         if needs_tensors or not takes_sample(net, sample):
             raise
         saved = save_object(net, sample)
-        saved.warnings.append(f"The module runs in Python as a function of the rows ({error.__cause__ or error}).")
+        saved.notes.append(f"The module runs in Python as a function of the rows ({error.__cause__ or error}).")
         return saved
     if has_own_predict_step(net):
         raise InvalidRequest(
@@ -108,7 +108,7 @@ def save_network(
         saved = save_object(*rows.as_function(call), first_step=steps[0] if steps else None)
     if classes:
         saving.add_options(folder, {"classes": call.classes})
-    saved.warnings += notes
+    saved.notes += notes
     saved.input_name = None if steps else next(iter(rows.inputs))
     return saved
 

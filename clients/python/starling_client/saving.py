@@ -53,7 +53,7 @@ USE_FUNCTION = (
 class Saved:
     """What the user needs to know about a saved object."""
 
-    warnings: list[str]
+    notes: list[str]
     # Names the files that the object reads and that are left out.
     file_advice: str = ""
     # The input that takes rows without names, if the default does not apply.

@@ -154,12 +154,19 @@ class Steps(KindTest):
         single = bins(encode="ordinal", dtype=np.float32)
         self.assert_step_stays_in_python(table, [single, products()], "computes in float32")
 
-    def test_bins_behind_a_projection_get_a_warning(self):
+    def test_bins_behind_a_projection_are_compiled_only_on_request(self):
         steps = decomposition.PCA(2), preprocessing.KBinsDiscretizer(strategy="uniform"), linear_model.Ridge()
         model = pipeline.make_pipeline(*steps).fit(COMPLETE, NUMBER)
-        pushed = self.node.attempt("model", "push", "projected", self.saved(model))
-        self.assertIn("rounding may decide a tie", " ".join(pushed.stderr.split()))
-        self.assert_close(self.answer("projected", COMPLETE), outputs_of(model, COMPLETE))
+        for name, flags, expected in [
+            ("projected", [], "for more speed, push it with `--engine native`"),
+            ("rounded", ["--engine", "native"], "is ready: native engine"),
+        ]:
+            done = self.node.attempt("model", "push", name, self.saved(model), *flags)
+            said = " ".join((done.stdout + done.stderr).split())
+            self.assertIn(expected, said)
+            self.assertEqual("Python and not the native engine" in said, not flags, said)
+            self.assertNotIn("warning", said)
+            self.assert_close(self.answer(name, COMPLETE), outputs_of(model, COMPLETE))
 
     def test_category_encoders_with_each_treatment_of_unknown_and_missing_values(self):
         """Each encoder has a column of its own, so the refusal of one hides no other."""

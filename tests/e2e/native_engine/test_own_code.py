@@ -85,7 +85,8 @@ class Pushes(Case):
         self.assertIn("push it with `--engine native`", printed)
         self.assertNotIn("native engine (", self.node.run("describe", "model", "in-python"))
 
-        self.assertIn("leaves out `print` (model.py, line 7)", self.assert_compiles(folder))
+        self.assert_compiles(folder)
+        self.assertIn("leaves out `print` (model.py, line 7)", self.node.details(folder.name))
         self.assert_serves(folder.name, predict, ROWS, table)
         # The encoder would refuse this row too, but later.
         row = {"x": 1.0, "y": 1.0, "visits": -1, "member": True, "plan": "unknown"}
@@ -140,7 +141,7 @@ class Thresholds(Case):
         status, _, body = self.node.post(f"/v1/models/{folder.name}:predict", {"instances": rows.to_dict("records")})
         self.assertEqual(status, 200, body)
         np.testing.assert_allclose(json.loads(body)["predictions"], predict(rows), 1e-6, 1e-6)
-        self.assertIn("rounding may decide a tie", printed)
+        self.assertIn("rounding may decide a tie", self.node.details(folder.name))
         return True
 
     def prices(self, seed):

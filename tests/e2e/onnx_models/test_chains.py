@@ -368,7 +368,7 @@ class TrainingPredictions(ChainTest):
         classifier = LogisticRegression(C=100).fit(vectors, labels.transform(names))
         predicted = labels.inverse_transform(classifier.predict(vectors))
         steps = [EMBEDDER, self.pickled(classifier), self.pickled(labels, "labels.pkl")]
-        self.assertIn("--sample-predictions", self.pushed(*steps[:2]))
+        self.assertNotIn("warning", self.pushed(*steps[:2]))
         flags = self.flags(TEXTS.rename(columns={"text": "message"}), prediction=predicted)
         printed = self.pushed(*steps, *flags)
         self.assertIn("equal to the training predictions on 32 rows", printed)
@@ -378,7 +378,7 @@ class TrainingPredictions(ChainTest):
         self.assertIn("--sample", self.refusal(*steps, *flags[2:]))
 
     @pytest.mark.long
-    def test_only_few_or_small_differences_pass_with_a_warning(self):
+    def test_only_few_or_small_differences_pass(self):
         steps = [self.net, self.pickled(self.classifier)]
         labels, shares = self.classifier.predict(self.features), self.classifier.predict_proba(self.features)[:, 0]
 
@@ -387,9 +387,10 @@ class TrainingPredictions(ChainTest):
 
         printed = self.pushed(*steps, *with_wrong(3))
         self.assertIn("equal to the training predictions on 29 rows", printed)
-        self.assertIn("differs from the training predictions in 3 of 32 rows", printed)
+        self.assertIn("differs from the training predictions in 3 of 32 rows", self.node.details(self.name))
         self.assertIn("in 4 of 32 rows", self.refusal(*steps, *with_wrong(4)))
-        self.assertIn("in 32 of 32 rows", self.pushed(*steps, *self.flags(TABLE, probabilities_all=shares + 0.01)))
+        self.assertNotIn("warning", self.pushed(*steps, *self.flags(TABLE, probabilities_all=shares + 0.01)))
+        self.assertIn("in 32 of 32 rows", self.node.details(self.name))
         self.assertIn("in 32 of 32 rows", self.refusal(*steps, *self.flags(TABLE, probabilities_all=shares + 0.1)))
         other = network(self.files / "other/net.onnx", 3, 4, seed=1)
         self.assertNotIn("warning", self.pushed(*steps, *with_wrong(0)))

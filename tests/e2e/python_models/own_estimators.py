@@ -39,5 +39,10 @@ def zone_by_name(rows):
     return rows.assign(zone=rows["zone"].map({43: "north", 151: "south", 238: "west"}))
 
 
+def zone_doubled(rows):
+    """Gives 86 for the number 43, and 4343 for the text."""
+    return rows.assign(km=rows["km"] + (rows["zone"] * 2).astype(float), zone="any")
+
+
 def is_in_zone_77777(rows):
     return rows.assign(zone=rows["zone"] == "77777")

@@ -411,7 +411,7 @@ class Client(unittest.TestCase):
         scoring = importlib.import_module("own_scoring")
         rows = np.array([[1.0], [2.0]])
         version = cluster.push("brings", scoring.score, sample=rows)
-        self.assertEqual(version.warnings[0], "The push uploads models/b.pkl (5 bytes), model.pkl (5 bytes).")
+        self.assertEqual(version.notes[0], "The push uploads models/b.pkl (5 bytes), model.pkl (5 bytes).")
         self.assertEqual(cluster.predict("brings", rows).output.tolist(), [4, 8])
         listed = subprocess.check_output(["tar", "tf", pulled("brings")], text=True)
         self.assertNotRegex(listed, "private|hidden|above|unread|rate")
@@ -651,8 +651,8 @@ class Results(unittest.TestCase):
     def test_every_documented_kind_of_result_is_pushed_and_compared(self):
         self.pushed("kinds", notebook["every_kind"])
         found = cluster.predict("kinds", self.ROWS).iloc[1]
-        self.assertEqual(json.loads(found["flags"]), {"true": 1, "false": None, "null": 0.5, "2": "x"})
-        self.assertEqual(json.loads(found["pairs"]), [["a", 0.25]])
+        self.assertEqual(found["flags"], {"true": 1, "false": None, "null": 0.5, "2": "x"})
+        self.assertEqual(found["pairs"], [["a", 0.25]])
 
     @pytest.mark.long
     def test_each_form_of_records_is_pushed_and_compared(self):
@@ -674,16 +674,13 @@ class Results(unittest.TestCase):
     def test_json_outputs_arrive_as_python_objects(self):
         rows = pd.DataFrame({"seed": range(300)})
         expected = notebook["drawn_results"](rows)
-        with contextlib.redirect_stderr(io.StringIO()) as shown:
-            self.pushed("as-texts", notebook["drawn_results"])
-        self.assertIn('`json_outputs=["a", "b"]`', shown.getvalue())
-        self.pushed("values", notebook["drawn_results"], json_outputs=["a", "b"])
-        texts, values = cluster.predict("as-texts", rows), cluster.predict("values", rows)
+        self.pushed("found", notebook["drawn_results"])
+        self.pushed("listed", notebook["drawn_results"], json_outputs=["a", "b"])
+        found, listed = cluster.predict("found", rows), cluster.predict("listed", rows)
         for name, column in expected.items():
             # JSON has no NaN.
             column = json.loads(json.dumps(column), parse_constant=lambda _: None)
-            self.assertEqual(values[name].tolist(), column)
-            self.assertEqual([json.loads(text) for text in texts[name]], column)
+            self.assertEqual((found[name].tolist(), listed[name].tolist()), (column, column))
 
     @pytest.mark.long
     def test_every_kind_of_result_may_be_a_json_output(self):

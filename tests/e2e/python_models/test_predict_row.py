@@ -433,10 +433,17 @@ class Pushes(unittest.TestCase):
             node.attempt("model", "push", "tried", model(f"tried{len(list(folder.iterdir()))}", code), *flags)
         )
 
-    def test_the_push_names_nested_inputs_and_nulls_that_differ(self):
-        self.assertIn("'address.zip'; 'address.floor'", pushed)
-        self.assertNotIn("FastAPI", pushed)
-        self.assertIn("where FastAPI would give None, in 'a'", self.push("a: int | None = 3", "Row(a=1)"))
+    def details(self, name, code):
+        self.assertNotIn("warning", message_of(node.attempt("model", "push", name, model(name, code))))
+        return node.details(name)
+
+    def test_the_details_name_nested_inputs_and_nulls_that_differ(self):
+        self.assertNotIn("warning", pushed)
+        self.assertIn("'address.zip'; 'address.floor'", node.details("loans"))
+        self.assertNotIn("FastAPI", node.details("loans"))
+        code = f"{self.HEAD}class Row(pydantic.BaseModel):\n    a: int | None = 3\nsample = Row(a=1)\n"
+        details = self.details("hiding", code + "def predict_row(row: Row): return 1.0\n")
+        self.assertIn("where FastAPI would give None, in 'a'", details)
 
     @pytest.mark.long
     def test_what_no_input_can_hold_is_refused_by_name(self):
@@ -471,7 +478,8 @@ class Pushes(unittest.TestCase):
         self.assertIn("only FastAPI fills the argument 'raw'", push("query", "raw: bool = fastapi.Query(False)"))
         self.assertIn("only FastAPI fills the argument 'db'", push("depends", "db=fastapi.Depends(dict)"))
         self.assertIn("only FastAPI fills the argument 'tasks'", push("tasks", "tasks: fastapi.BackgroundTasks"))
-        self.assertIn("Requests cannot set 'limit' of `predict_row`", push("plain", "limit=0.5, params=None"))
+        self.assertNotIn("warning", push("plain", "limit=0.5, params=None"))
+        self.assertIn("Requests cannot set 'limit' of `predict_row`", node.details("plain"))
 
     @pytest.mark.long
     def test_a_decimal_arrives_with_all_of_its_digits_or_is_refused(self):

@@ -116,6 +116,15 @@ class Case(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         return "\n".join(line for line in (done.stdout + done.stderr).splitlines() if "warning: " in line)
 
+    def details_of(self, at, name, model, label="v1"):
+        self.assertEqual(self.warnings_of(at.attempt("model", "push", name, model, "--label", label)), "")
+        return at.details(name, label)
+
+    def ready_line(self, name, model):
+        done = node.attempt("model", "push", name, model)
+        self.assertEqual(self.warnings_of(done), "")
+        return " ".join((done.stdout + done.stderr).split()).partition(" is ready")[2]
+
     def assert_refused(self, at, model, words):
         done = at.attempt("model", "push", "refused", model)
         self.assertNotEqual(done.returncode, 0, done.stdout)
@@ -138,11 +147,8 @@ class Writers(Case):
     def test_another_scikit_learn_is_named_even_if_the_code_hides_warnings(self):
         code = "import pickle, warnings\nwarnings.simplefilter('ignore')\npickle.load(open('tree.pkl', 'rb'))\n"
         model = written({"model.py": code + PLAIN, "tree.pkl": old_tree(holds_counts=False)})
-        both = f"saved with scikit-learn 1.3.2 and is loaded with {importlib.metadata.version('scikit-learn')}"
-        pushed = self.warnings_of(node.attempt("model", "push", "old", model))
-        self.assertIn(both, pushed)
-        self.assertIn("pin scikit-learn==1.3.2", pushed)
-        self.assertIn(both, " ".join(node.run("describe", "model", "old").split()))
+        installed = ".".join(importlib.metadata.version("scikit-learn").split(".")[:2])
+        self.assertIn(f"saved with scikit-learn 1.3, runs on {installed}", self.ready_line("old", model))
 
     def test_probabilities_above_one_are_refused(self):
         model = written({"tree.pkl": old_tree(holds_counts=True)}) / "tree.pkl"
@@ -157,8 +163,8 @@ class Writers(Case):
         older = json.dumps({**json.loads(saved), "version": [1, 7, 6]}, separators=(",", ":"))
         current = lightgbm.train({"verbose": -1}, lightgbm.Dataset(rows, rows[:, 0]), 1).model_to_string()
         model = written({"model.py": PLAIN, "older.json": older, "current.txt": current})
-        pushed = self.warnings_of(node.attempt("model", "push", "boosters", model))
-        self.assertIn(f"saved with XGBoost 1.7.6 and is loaded with {xgboost.__version__}", pushed)
+        pushed = self.ready_line("boosters", model)
+        self.assertIn(f"saved with XGBoost 1.7, runs on {xgboost.__version__.rpartition('.')[0]}", pushed)
         self.assertNotIn("LightGBM", pushed)
 
     def test_bytecode_of_another_python_is_refused(self):
@@ -176,26 +182,26 @@ class Writers(Case):
 
 
 class Installed(Case):
-    def test_a_patch_version_warns_and_a_minor_version_refuses(self):
+    def test_a_patch_version_is_named_and_a_minor_version_refuses(self):
         minor = np.__version__.rpartition(".")[0]
         model = written({"model.py": PLAIN, "requirements.txt": f"numpy=={minor}.99\n"})
-        pushed = self.warnings_of(node.attempt("model", "push", "patched", model))
+        pushed = self.details_of(node, "patched", model)
         self.assertIn(f"requirements.txt asks for numpy {minor}.99, and {np.__version__} is installed", pushed)
         model = written({"model.py": PLAIN, "requirements.txt": "numpy==1.19.5\n"})
         self.assert_refused(node, model, "STARLING_PYTHON_PACKAGES=install")
 
     @pytest.mark.long
-    def test_the_other_files_only_warn(self):
+    def test_the_other_files_refuse_nothing(self):
         files = {
             "pyproject.toml": PROJECT + 'dependencies = ["NumPy>=1", "pandas>=1"]\n',
             "uv.lock": 'version = 1\n\n[[package]]\nname = "numpy"\nversion = "1.19.5"\n',
             ".python-version": f"# comment\n{NEXT_PYTHON}.2\n",
         }
-        pushed = self.warnings_of(node.attempt("model", "push", "locked", written({"model.py": PLAIN, **files})))
+        pushed = self.details_of(node, "locked", written({"model.py": PLAIN, **files}))
         self.assertIn(f"uv.lock asks for NumPy 1.19.5, and {np.__version__} is installed. ", pushed)
         self.assertIn(f".python-version asks for Python {NEXT_PYTHON}, and the model runs on {PYTHON}", pushed)
-        broken = node.attempt("model", "push", "broken", written({"model.py": PLAIN, "pyproject.toml": "[project"}))
-        self.assertIn("pyproject.toml is not valid TOML", self.warnings_of(broken))
+        broken = self.details_of(node, "broken", written({"model.py": PLAIN, "pyproject.toml": "[project"}))
+        self.assertIn("pyproject.toml is not valid TOML", broken)
 
 
 class Install(Case):
@@ -220,7 +226,7 @@ class Install(Case):
     @pytest.mark.long
     def test_settings_of_tools_ask_for_no_environment(self):
         model = written({"model.py": "import numpy\n" + PLAIN, "pyproject.toml": "[tool.ruff]\nline-length = 99\n"})
-        self.assertEqual(self.warnings_of(installing.attempt("model", "push", "linted", model)), "")
+        self.assertEqual(self.details_of(installing, "linted", model), "")
 
     @pytest.mark.long
     def test_local_commands_install_too(self):
@@ -230,9 +236,11 @@ class Install(Case):
         command = [BINARY, "run", model, "--from", model / "rows.csv", "--to", "-"]
         variables = {**os.environ, "STARLING_PYTHON_PACKAGES": "install"}
         done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False, timeout=HANG_SECONDS)
-        # The warning arises before the process becomes the environment's interpreter.
-        self.assertIn("The packages come from requirements.txt, because uv.lock cannot", self.warnings_of(done))
+        self.assertEqual(self.warnings_of(done), "")
         self.assertIn("42", done.stdout)
+        # The detail arises before the process becomes the environment's interpreter.
+        details = self.details_of(installing, "unlocked", model)
+        self.assertIn("The packages come from requirements.txt, because uv.lock cannot", details)
 
     def test_stored_versions_keep_running_if_their_files_do_not_describe_what_they_need(self):
         stored = {
@@ -496,7 +504,7 @@ class Pushes(Case):
         index.publish("moving", "2.0")
         self.assertEqual(push("v2"), "")
         index.down.add("moving")
-        self.assertIn("requirements.txt could not be resolved again", push("v3"))
+        self.assertEqual(push("v3"), "")
         for label, expected in ("v1", 4), ("v2", 8), ("v3", 8):
             self.assert_eventual_answer(with_uv, f"moving/versions/{label}", expected)
         rows = written({"rows.csv": "input\n4\n"}) / "rows.csv"
@@ -525,8 +533,7 @@ class Pushes(Case):
                 self.assertEqual(unread.dependencies(), expected, files)
         words = "Starling does not read `tool.poetry.dependencies` in pyproject.toml (rules)"
         files = {"pyproject.toml": poetry + 'rules = "1"'}
-        pushed = node.attempt("model", "push", "poetry", written({"model.py": PLAIN, **files}))
-        self.assertIn(words, self.warnings_of(pushed))
+        self.assertIn(words, self.details_of(node, "poetry", written({"model.py": PLAIN, **files})))
         self.assert_refused(with_uv, written({"model.py": WITH_RULES, **files}), words)
 
 

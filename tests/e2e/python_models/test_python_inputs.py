@@ -88,9 +88,16 @@ class Inputs(python_wrappers.WrapperTest):
     def test_a_column_that_no_trial_explains_stays_required_and_is_named(self):
         said = self.pushed("unclear", encoded(own_estimators.is_in_zone_77777).fit(ROWS, MINUTES), ROWS.head())
         self.assertEqual(self.node.post("/v1/models/unclear:predict", {"km": 1})[0], 400)
-        self.assertRegex(
-            said, "warning: unclear v1: (.*; )?neither the file nor trial predictions show .* takes 'zone' as"
-        )
+        self.assertNotIn("warning", said)
+        self.assertRegex(self.node.details("unclear"), "neither the file nor trial predictions show .* takes 'zone' as")
+
+    def test_a_column_whose_type_changes_predictions_is_refused_until_the_sample_has_types(self):
+        model = encoded(own_estimators.zone_doubled).fit(ROWS, MINUTES)
+        said = self.pushed("either", model, ROWS.head())
+        self.assertRegex(said, "predicts differently for 'zone' as numbers and as text.* `--sample rows.parquet`")
+        ROWS.head().to_parquet(self.folder / "rows.parquet")
+        self.push("either", self.folder / "either", "--sample", self.folder / "rows.parquet")
+        assert_same(self.predicted("either", ROWS), {"output": model.predict(ROWS)})
 
     def test_a_sample_with_other_names_is_refused_until_it_has_those_of_the_features(self):
         booster = lightgbm.LGBMRegressor(n_estimators=2, n_jobs=1, verbose=-1).fit(NUMBERS, MINUTES)

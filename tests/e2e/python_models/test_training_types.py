@@ -234,16 +234,26 @@ class TrainingTypes(TrainingTest):
         table = pd.DataFrame({"day": pd.to_datetime(table.day).mask(HAS_GAP), "rate": WIDE.rate})
         self.assert_exact(model.fit(table, TARGET), table, is_native=False)
 
-    def test_the_push_names_the_columns_whose_categories_requests_miss(self):
+    def test_categories_that_requests_miss_are_named_or_refused(self):
         both = pd.Series(["a", None, np.nan, "b"] * 5, dtype=object)
         table = pd.DataFrame({"both": both, "fine": list("xy") * 10, "code": [1, 2, 3, 3] * 5})
         model = make_pipeline(OneHotEncoder(handle_unknown="ignore"), Ridge()).fit(table, range(20))
-        self.assertIn("learned categories in 'both' that no request can hold", self.pushed(self.saved(model)))
+        self.pushed(folder := self.saved(model))
+        self.assertIn("learned categories in 'both' that no request can hold", self.node.details(folder.name))
         # The word makes a text input of a column that was trained on integers.
         table = table.astype({"code": object})[["fine", "code"]]
-        said = self.pushed(self.saved(model.fit(table, range(20)), table.head(2).assign(code=["1", "none"])))
-        self.assertIn("the categories that it has learned in 'code' than", said)
-        self.assertNotIn("equal to", said)
+        folder = self.saved(model.fit(table, range(20)), table.head(2).assign(code=["1", "none"]))
+        said = " ".join(self.node.attempt("model", "push", "missed", folder).stderr.split())
+        self.assertRegex(
+            said, "error: .*the categories that it has learned in 'code' than.* convert them in a model.py"
+        )
+        (folder / "model.py").write_text(
+            "import joblib, pandas\nmodel = joblib.load('model.joblib')\n"
+            "sample = pandas.DataFrame({'fine': ['x', 'y'], 'code': [1, 2]})\n"
+            "def predict(rows): return model.predict(rows.astype({'code': object}))\n"
+        )
+        self.pushed(folder)
+        self.assert_close(self.predicted(folder.name, table), {"output": model.predict(table)})
 
     def test_a_model_py_keeps_the_none_of_its_sample(self):
         folder = self.saved(None)

@@ -78,15 +78,10 @@ class WebPages(unittest.TestCase):
             self.assertTrue(column.min() < float(page.get_by_label(f"{name} (number)").input_value()) < column.max())
         self.assertEqual(page.get_by_text("placeholders").count(), 0)
 
-        with mock.patch("sklearn.base.__version__", "1.5.2"):
-            joblib.dump(MLPRegressor(max_iter=1, tol=9).fit(ROWS, ROWS.age), folder / "net.joblib")
+        joblib.dump(MLPRegressor(max_iter=1, tol=9).fit(ROWS, ROWS.age), folder / "net.joblib")
         node.run("model", "push", "net", folder / "net.joblib")
         page = self.visit(f"http://{node.rest}/ui/models/net", viewport={"width": 390, "height": 800})
         self.assertIn("--sample", page.get_by_text("These values are placeholders").inner_text())
-        warning = page.locator("li p:text-matches('^The model was saved with scikit-learn 1.5.2')")
-        self.assertNotIn("model=net", warning.inner_text())
-        self.assertIn("index=False", warning.inner_text())
-        self.assertGreater(warning.bounding_box()["width"], 300)
 
 
 if __name__ == "__main__":

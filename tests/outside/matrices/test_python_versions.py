@@ -140,7 +140,7 @@ class SideBySide(unittest.TestCase):
 
         for name, model in ("locked", locked), ("logged", logged / "model"):
             node.run("model", "push", name, model, limit_seconds=LIMIT_SECONDS)
-            self.assertNotIn("was saved with", node.run("describe", "model", name))
+            self.assertNotIn("saved with", node.run("describe", "model", name))
         answers = {name: node.post(f"/v1/models/{name}:predict", {"x": 7.0})[2] for name in ("locked", "logged")}
         self.assertAlmostEqual(json.loads(answers["locked"])["probabilities"][1], of_locked, msg=answers)
         self.assertEqual(json.loads(answers["logged"]), {"score": of_logged, "versions": "3.12 1.6.1"})
@@ -220,7 +220,7 @@ class WithUv(unittest.TestCase):
         (self.folder / "model/own").mkdir(parents=True)
         self.enterContext(contextlib.chdir(self.folder / "model"))
         self.enterContext(contextlib.redirect_stdout(io.StringIO()))
-        self.enterContext(mock.patch.object(versions, "warned", []))
+        self.enterContext(mock.patch.dict(versions.notes, details=[]))
         variables = {
             "HOME": str(self.folder),
             "PIP_CONFIG_FILE": os.devnull,
@@ -253,13 +253,13 @@ class WithUv(unittest.TestCase):
         for file in files:
             self.assertEqual(self.installed(file, on="second", listed=tuple(old)), old)
             self.assertEqual(self.installed(file, is_new=True), new)
-        self.assertEqual(versions.warned, [])
+        self.assertEqual(versions.notes["details"], [])
         self.index.down.add("inner")
         for file in files:
             self.assertEqual(self.installed(file), old)
             self.assertEqual(self.installed(file, listed=tuple(old)), old)
             self.assertEqual(self.installed(file, is_new=True), new)
-        self.assertEqual(len(versions.warned), 2)
+        self.assertEqual(len(versions.notes["details"]), 2)
 
     def test_hashes_need_no_constraints_and_no_second_resolution(self):
         digests = [hashlib.sha256(wheel.read_bytes()).hexdigest() for wheel in self.wheels]
@@ -269,7 +269,7 @@ class WithUv(unittest.TestCase):
         with self.assertRaises(NotServable):
             self.environment("requirements.txt", listed=("inner==2.0", "outer==1.0"))
         self.index.down.add("inner")
-        self.assertEqual((self.environment("requirements.txt", is_new=True), versions.warned), (place, []))
+        self.assertEqual((self.environment("requirements.txt", is_new=True), versions.notes["details"]), (place, []))
 
     def test_markers_may_add_and_remove_packages(self):
         Path("requirements.txt").write_text('outer\nabsent; python_version < "3"\n')
@@ -287,7 +287,7 @@ class WithUv(unittest.TestCase):
         self.assertFalse(list(place.rglob("edited.py")))
         for options in {"listed": ("edited==1.0",)}, {"is_new": True}:
             self.assertEqual(self.environment("requirements.txt", **options), str(place))
-        self.assertEqual((len(list(place.glob("lib/*/*/edited.*"))), versions.warned), (1, []))
+        self.assertEqual((len(list(place.glob("lib/*/*/edited.*"))), versions.notes["details"]), (1, []))
         self.assertTrue(list(place.rglob("edited.py")))
 
     def test_a_branch_is_named_and_a_commit_is_not(self):

@@ -12,8 +12,6 @@ from native_cases import NativeTest
 from runner_package import RUNNER
 
 SEEDS = range(int(os.environ.get("FIRST_SEED", "0")), int(os.environ.get("END_SEED", "60")))
-# For a column whose type no step states, and a model that stays in Python.
-WARNINGS = ("as numbers or as text, and it gets numbers",)
 
 
 class Drawn(NativeTest):
@@ -33,9 +31,7 @@ class Drawn(NativeTest):
         for seed in SEEDS:
             model, table = random_steps.fitted(seed)
             with self.subTest(seed=seed, pandas=pd.__version__):
-                compiled += self.assert_equals_library(
-                    model, table, must_compile=False, compares_python=False, may_warn=WARNINGS
-                )
+                compiled += self.assert_equals_library(model, table, must_compile=False, compares_python=False)
         self.assertGreater(compiled, 0.8 * len(SEEDS))
 
     def test_without_their_estimators(self):
@@ -47,9 +43,7 @@ class Drawn(NativeTest):
             # Under pandas 3, a table between two steps turns None into NaN, so arrays need a new fit.
             preprocessor.fit(table, random_pipelines.target(seed))
             with self.subTest(seed=seed, pandas=pd.__version__, types=dict(table.dtypes)):
-                compiled += self.assert_equals_library(
-                    preprocessor, table, must_compile=False, compares_python=False, may_warn=WARNINGS
-                )
+                compiled += self.assert_equals_library(preprocessor, table, must_compile=False, compares_python=False)
         self.assertGreater(compiled, 0.8 * len(SEEDS))
 
 

@@ -54,7 +54,7 @@ class Keras(unittest.TestCase):
             model.set_weights([weights * 0.9 for weights in model.get_weights()])
             version = cluster.release("dense", model, sample=table(60), engine=engine)
             self.assertEqual("equal to Keras" in version.engine, bool(engine))
-            self.assertEqual('engine="onnxruntime"' in str(version.warnings), not engine)
+            self.assertEqual('engine="onnxruntime"' in str(version.notes), not engine)
             self.assert_equals_library(version, model, table)
             if version.rollout:
                 node.run("rollout", "abort", version.rollout)

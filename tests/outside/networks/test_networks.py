@@ -87,7 +87,7 @@ class PolarsAndTensors(PushTest):
             model = make_pipeline(*steps, LogisticRegression()).fit(rows, labels)
             version = self.push(model, rows, monitor=True)
             self.assertEqual(version.engine.startswith("native"), not steps)
-            self.assertEqual("types of polars" in str(version.warnings), bool(steps))
+            self.assertEqual("types of polars" in str(version.notes), bool(steps))
             found = self.predict(rows)
             self.assert_close(found.probabilities_yes, model.predict_proba(rows)[:, 1])
             self.assertEqual(cluster.feedback(found[50:], labels=labels[50:]), 10)
@@ -302,12 +302,12 @@ class InPython(NetworkTest):
     def test_the_whole_list_runs_in_python_after_a_failed_export(self):
         rows = matrix(30).numpy()
         scaler = StandardScaler().fit(rows)
-        self.assertIn("runs in Python", str(self.push([scaler, Branches()], rows).warnings))
+        self.assertIn("runs in Python", str(self.push([scaler, Branches()], rows).notes))
         self.assert_close(self.predict(rows).output, scaler.transform(rows) * 2)
 
     def test_a_module_that_takes_no_tensors_is_a_function(self):
         version = self.push(Net(lambda _, texts: [len(text) for text in texts]), ["a", "bb"])
-        self.assertIn("as a function", str(version.warnings))
+        self.assertIn("as a function", str(version.notes))
         self.assertEqual(self.predict(["ccc"]).output.tolist(), [3])
 
     def test_errors_say_what_to_do(self):
@@ -394,7 +394,7 @@ class Converted(NetworkTest):
         ]:
             with self.subTest(kind):
                 version = self.check(net, make_rows)
-                self.assertEqual(version.warnings, [])
+                self.assertEqual((version.warnings, version.notes), ([], []))
                 self.assertIn("equal to PyTorch on 100 rows", version.engine)
                 self.assertTrue(getattr(net, "training", True))
                 node.run("model", "pull", self.name, "--to", folder / self.name)
@@ -416,7 +416,7 @@ class Converted(NetworkTest):
             with self.subTest(kind):
                 version = self.check(net, make_rows)
                 self.assert_equals_library(net, unusual)
-                self.assertNotEqual("equal to PyTorch" in version.engine, "runs in Python" in str(version.warnings))
+                self.assertNotEqual("equal to PyTorch" in version.engine, "runs in Python" in str(version.notes))
 
     def test_no_number_replaces_a_refusal_or_nan(self):
         ids = torch.randint(1, 5, (9, 2))
@@ -468,7 +468,7 @@ class Converted(NetworkTest):
                 expected = net(torch.tensor(scaler.fit_transform(first.fit_transform(rows)), dtype=torch.float32))
                 version = self.push([first, scaler, net], rows, monitor=True)
                 self.assertRegex(version.engine, "^steps model.pkl: .* network.onnx: .*equal to PyTorch")
-                self.assertEqual(version.warnings, [])
+                self.assertEqual((version.warnings, version.notes), ([], []))
                 node.run("model", "pull", self.name, "--to", folder / self.name)
                 packed = (folder / self.name).read_bytes()
                 found = [text in packed for text in (b"golden/row-0", b"torch==", b"[731942]")]

@@ -125,11 +125,10 @@ def load(wire, order, files):
                 from .serving import arrays as tensors
             except ModuleNotFoundError:
                 from .serving import lists as tensors
-            misreads.check(loaded, order["kind"], version)
+            problems = misreads.check(loaded, order["kind"], version)
             with recording_of(loaded, order) as calls:
                 runs = Runs(wire, tensors, loaded, version, files.watching_call)
             runs.trained_rows = trained.rows_compared(runs, order["kind"], version)
-            return runs, calls
         except errors.Misfit as error:
             # This way works, so its error says more than that of an earlier one.
             first_error = first_error if isinstance(first_error, errors.Misfit) else error
@@ -140,6 +139,11 @@ def load(wire, order, files):
             elif loaded and loaded.call and order["kind"] != "mlflow" and not isinstance(error, errors.NotServable):
                 vars(error)[errors.CALL_ADVICE] = hints.for_failed_call(loaded.call, loaded.samples[0])
             first_error = first_error or error
+        else:
+            # No other way is tried, because the stored version would take this one again.
+            for problem in [*problems, *loaded.problems]:
+                trained.refuse_unless_compared(problem, version, order["kind"] == "code")
+            return runs, calls
     raise first_error
 
 

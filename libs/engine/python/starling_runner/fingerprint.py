@@ -16,8 +16,8 @@ CHUNK_BYTES = 1 << 20
 def fingerprint(kind: str, file: str | None) -> bytes:
     """Called in the model's folder. `file` is a model that lies elsewhere, under a name that does not matter."""
     runner = os.path.dirname(__file__)
-    # The plan keeps the warnings of its load, whose words depend on how packages are installed.
-    parts = [kind, sys.version, *installed(), versions.installs, versions.environment, *versions.warned]
+    # The plan keeps the notes of its load, whose words depend on how packages are installed.
+    parts = [kind, sys.version, *installed(), versions.installs, versions.environment, versions.notes]
     parts += [f"{name} {digest(os.path.join(runner, name))}" for name in sorted(files_in(runner))]
     parts += [f"{name} {digest(name)}" for name in sorted(files_in("."))]
     parts += [digest(path) for path in (file, CONVERTED_SAMPLE) if path and os.path.isfile(path)]

@@ -143,14 +143,15 @@ class Loaded:
     reference_rows: Sequence[Any] = ()
     # Labels of the columns whose categories do not reach the model as it has learned them.
     misread: Sequence[Any] = ()
-    # Sentences for the user who pushes the model. They name versions and columns, never values.
-    warnings: Sequence[str] = ()
     # Like `versions.fault` and `versions.detail`, but they count only if this way of calling the model is chosen.
     faults: Sequence[str] = ()
     details: Sequence[str] = ()
+    # The same for `trained.refuse_unless_compared`. All three name versions and columns, never values.
+    problems: Sequence[str] = ()
     # Whether one call keeps all the threads of its process busy.
     has_own_threads: bool = False
-    # Whether `doubt` is None only because the user's code says so. Such code may keep state between calls.
+    # Whether `doubt` is None only because the user's code says so, or gets one row in each call. Such code may keep
+    # state between calls.
     is_declared: bool = False
     # Whether its model.py sets `stateless = True`: `predict` keeps nothing between calls, and changes no fitted object.
     declares_no_state: bool = False

@@ -1,10 +1,12 @@
-"""Warns of versions of Python and of libraries that differ from those that wrote the model, and recognises the errors
-that they cause."""
+"""Collects what a load finds out about a model, such as versions of Python and of libraries that differ from those that
+wrote it, and recognises the errors that they cause."""
 
 import re
 import sys
 import types
 import warnings
+from collections.abc import Sequence
+from typing import Any
 
 from .environments import specifiers
 
@@ -19,15 +21,13 @@ LACKS = re.compile(r"(?:No module named '(\w+)\.|Can't get attribute .* on <modu
 OF_VERSIONS = (AttributeError, ImportError, SystemError, TypeError)
 # The warning of scikit-learn about a pickle of another version.
 OF_SCIKIT_LEARN = re.compile(r"Trying to unpickle estimator \S+ from version (\S+) when using version (\S+)\. ")
-WARNINGS_MAX = 16
+NOTES_MAX = 16
 # Most packages that a message names.
 NAMED_MAX = 10
 WARN = warnings.warn
 
 # The version that wrote the model and the one that loads it, by the name of the library, if they differ.
 differing: dict[str, tuple[str, str]] = {}
-# Further warnings about the environment.
-warned: list[str] = []
 # What the load has found, by the key in the description; see `Notes` in notes.rs.
 notes: dict[str, list[str]] = {"faults": [], "speed": [], "details": []}
 # Whether Starling installs what models ask for, and the file that lists the packages if it has done so for this one.
@@ -63,11 +63,6 @@ def note_writer(library: str, written: str, installed: str) -> None:
         differing[library] = (written, installed)
 
 
-def warn(sentences: str) -> None:
-    if sentences not in warned and len(warned) < WARNINGS_MAX:
-        warned.append(sentences)
-
-
 def fault(sentences: str) -> None:
     """A reason why a stored version may predict wrongly, with the remedy. `starling status` shows it."""
     note("faults", sentences)
@@ -84,7 +79,7 @@ def detail(sentences: str) -> None:
 
 
 def note(kind: str, text: str) -> None:
-    if text not in notes[kind] and len(notes[kind]) < WARNINGS_MAX:
+    if text not in notes[kind] and len(notes[kind]) < NOTES_MAX:
         notes[kind].append(text)
 
 
@@ -141,14 +136,15 @@ def cure(library: str, written: str, installed: str) -> str:
     return f"{again}, or choose Python {wanted} (config key `python`, or STARLING_PYTHON), or {LET_INSTALL}"
 
 
-def notices():
-    """Warnings about versions that differ from those that wrote the model, or from those that its files ask for."""
-    of_writers = [
-        f"The model was saved with {library} {written} and is loaded with {installed}, so its answers may be wrong. "
-        f"{cure(library, written, installed)}."
-        for library, (written, installed) in differing.items()
-    ]
-    return [*of_writers, *warned]
+def described(faults: Sequence[str] = (), details: Sequence[str] = ()) -> dict[str, Any]:
+    """The notes as the description has them, together with further ones. `writers` becomes part of the line "ready"."""
+
+    def short(version: str) -> str:
+        return version if version.endswith(".x") else specifiers.minor(version)
+
+    others = [f"saved with {name} {short(saved)}, runs on {short(used)}" for name, (saved, used) in differing.items()]
+    further = {"faults": [*notes["faults"], *faults], "details": [*notes["details"], *details]}
+    return {**notes, **further, "writers": "; ".join(others) or None}
 
 
 def in_use() -> str:

@@ -65,7 +65,6 @@ class Process:
             self.read()
             self.socket.sendall(wire.HEAD.pack(0, wire.RUN))
         self.description = json.loads(self.read())
-        self.warnings = "\n".join(self.description["warnings"])
         self.faults, self.details = ("\n".join(self.description[kind]) for kind in ("faults", "details"))
         self.read()
         return self

@@ -41,10 +41,10 @@ class Imports(RunnerTest):
                 code = {"model.py": model_importing("acme.rules")}
                 for own_top in ("src/", ""):
                     model = self.load(code | project(2, own_top, is_namespace), **node)
-                    self.assertEqual((self.factor(model), model.warnings), (2, ""))
+                    self.assertEqual((self.factor(model), model.faults), (2, ""))
                 model = self.load(code, **node)
                 self.assertEqual(self.factor(model), 9)
-                self.assertRegex(model.warnings if options else model.details, rf"(uses|a copy of) {tree}")
+                self.assertRegex(model.faults if options else model.details, rf"(uses|a copy of) {tree}")
 
     def test_a_child_process_imports_the_version_too(self):
         _, node = self.installed(project(9, "src/"), "-e")

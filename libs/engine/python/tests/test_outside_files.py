@@ -48,7 +48,7 @@ class OutsideFiles(RunnerTest):
             (database, f"{INSERT}; db.commit()"),
         ]:
             with self.subTest(at_import=at_import, in_call=in_call):
-                self.assertEqual(self.load(code(at_import, in_call), version=PUSH).warnings, "")
+                self.assertEqual(self.load(code(at_import, in_call), version=PUSH).faults, "")
 
     def test_downloads_settings_and_declared_paths_pass_and_are_listed(self):
         names = [".keras/a", "hub/models--bert/a", "torch_cache/a", "nltk_data/a", ".netrc", "shared/a/b"]
@@ -66,7 +66,7 @@ class OutsideFiles(RunnerTest):
         files = code(f"sys.path.append('{outside}'); import rules", "open('audit.log', 'a').write('x')")
         expected = rf"(?s)uses {outside}/rules.py.*MODEL_FILES: \"{outside}\".*writes audit.log"
         self.assertRegex(self.load(files, version=STORED).faults, expected)
-        self.assertRegex(self.load(files).warnings, expected)
+        self.assertRegex(self.load(files).faults, expected)
 
 
 if __name__ == "__main__":

@@ -73,7 +73,7 @@ class RowOrder(RunnerTest):
             (stores, "rows.sort_values(['ds', 'store'], ignore_index=True).assign(yhat=lambda it: it.ds.dt.day)"),
         ]:
             with self.subTest(result):
-                self.assertEqual(self.load(code(result, sample)).warnings, "")
+                self.assertEqual(self.load(code(result, sample)).faults, "")
 
     @pytest.mark.long
     def test_a_stored_version_is_corrected_or_keeps_its_order_and_has_a_fault(self):

@@ -51,7 +51,7 @@ class Thresholds(TracerTest):
                 self.assertTrue(differs.any())
                 self.assertEqual(set(tensors[0]), {b"pro"})
                 self.assertEqual(set(tensors[1]), set(rows.amount[differs]))
-                self.assertEqual(inputs.warnings, [export.TIES_AT_THRESHOLDS])
+                self.assertTrue(inputs.has_ties)
 
 
 if __name__ == "__main__":

@@ -1,5 +1,6 @@
-"""A model equals the one that was trained, or the push says why it may not."""
+"""A model equals the one that was trained, or the push is refused."""
 
+import contextlib
 import copy
 import json
 import pickle
@@ -14,6 +15,8 @@ import numpy as np
 import pandas as pd
 import pytest
 import scipy.sparse
+import sklearn
+import xgboost
 from fake_node import Refused, RunnerTest
 from sklearn import calibration, linear_model, naive_bayes, preprocessing
 from sklearn.feature_extraction.text import CountVectorizer, TfidfVectorizer
@@ -21,7 +24,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.utils import all_estimators
 from starling_runner.export import export
 from starling_runner.loaded import Version
-from starling_runner.loaders import misreads, steps
+from starling_runner.loaders import encoders, misreads, steps
 
 RANDOM = np.random.default_rng(0)
 ROWS = pd.DataFrame({"age": RANDOM.uniform(18, 80, 300), "income": RANDOM.lognormal(10, 0.5, 300)})
@@ -31,6 +34,7 @@ MODEL = linear_model.LogisticRegression().fit(SCALER.transform(ROWS), NAMES)
 LABELS, SHARES = MODEL.predict(SCALER.transform(ROWS)), MODEL.predict_proba(SCALER.transform(ROWS))
 STEPS = {"scaler.pkl": SCALER, "model.pkl": MODEL}
 TEXTS = [" ".join(RANDOM.choice(list("abcdefgh"), RANDOM.integers(3, 12)) + "x") for _ in range(60)]
+INSTALLED = ".".join(sklearn.__version__.split(".")[:2])
 
 
 def saved_by(version, model):
@@ -55,7 +59,7 @@ class Predictions(RunnerTest):
             ({"probabilities": list(SHARES)}, {"probabilities": list(SHARES[:, :2])}),
         ]:
             model = self.with_table(right)
-            self.assertEqual((model.description["trained_rows"], model.warnings), (256, ""))
+            self.assertEqual((model.description["trained_rows"], model.faults), (256, ""))
             self.assertRaisesRegex(
                 Refused, r"differs from the training predictions in \d+ of 256.*decimal comma", self.with_table, wrong
             )
@@ -85,7 +89,7 @@ class Predictions(RunnerTest):
             ({"y": LABELS}, "'y'"),
         ]:
             self.assertRaisesRegex(Refused, words, self.with_table, columns)
-            self.assertIn("not compared with its training", self.with_table(columns, version=stored).warnings)
+            self.assertIn("not compared with its training", self.with_table(columns, version=stored).details)
         files = STEPS | {"sample-predictions.csv": pd.DataFrame({"prediction": LABELS})}
         self.assertIn("give them by `--sample FILE`", self.refusal(files, steps=list(STEPS)))
 
@@ -124,10 +128,10 @@ class NestedPredictions(RunnerTest):
     def test_a_text_that_looks_like_json_equals_itself(self):
         self.with_results(["a", "[1]"], ["a", "[1]"])
 
-    def test_a_stored_version_with_an_unreadable_table_keeps_its_warning(self):
+    def test_a_stored_version_with_an_unreadable_table_still_loads(self):
         stored = {"registered": self.with_results(self.ENTITIES, self.ENTITIES).signature()}
         model = self.with_results(self.ENTITIES, self.changed(id=1), converted={"error": "its types differ"}, **stored)
-        self.assertIn("not compared with its training, because sample-predictions.jsonl cannot be", model.warnings)
+        self.assertIn("not compared with its training, because sample-predictions.jsonl cannot be", model.details)
 
 
 class UnusedObjects(RunnerTest):
@@ -167,7 +171,7 @@ class OldLibraries(unittest.TestCase):
 class Misreads(RunnerTest):
     libraries = (*Predictions.libraries, "sklearn.feature_extraction.text")
 
-    def test_lost_weights_refuse_a_push_and_warn_of_a_stored_version_or_code(self):
+    def test_lost_weights_refuse_a_push_unless_code_has_golden_samples(self):
         model = make_pipeline(TfidfVectorizer(), linear_model.LogisticRegression()).fit(TEXTS, NAMES[:60])
         stored = {"registered": self.load({"m.pkl": model}, file="m.pkl").signature()}
         model[0]._tfidf._idf_diag = scipy.sparse.diags(vars(model[0]._tfidf).pop("idf_"), format="csr")
@@ -175,7 +179,54 @@ class Misreads(RunnerTest):
         self.assertRegex(self.refusal(files, file="m.pkl"), "weights of its TF-IDF.* pin scikit-learn==1.4.2")
         self.assertIn("weights of its TF-IDF", self.load(files, file="m.pkl", version=stored).faults)
         files["model.py"] = "import joblib\nsample = ['ax']\npredict = joblib.load('m.pkl').predict"
-        self.assertIn("weights of its TF-IDF", self.load(files).warnings)
+        self.assertRegex(self.refusal(files), "weights of its TF-IDF.* `--golden FILE`")
+        self.assertEqual(self.load(files | {"golden/one.json": "{}"}).faults, "")
+
+    def test_a_pipeline_that_only_claims_a_newer_writer_is_accepted(self):
+        model = make_pipeline(SCALER, copy.copy(MODEL))
+        vars(model[1]).update(a=None, b=False, c="auto", d="warn", e="deprecated", _private=3, fitted_=3)
+        # The newer release has removed this parameter.
+        del model[1].n_jobs
+        loaded = self.load({"m.pkl": saved_by("9.1.2", model)}, file="m.pkl")
+        self.assertEqual(loaded.description["writers"], f"saved with scikit-learn 9.1, runs on {INSTALLED}")
+        self.assertEqual((loaded.faults, loaded.details), ("", ""))
+        self.assertIsNone(self.load({"m.pkl": model}, file="m.pkl").description["writers"])
+
+    def test_an_unknown_setting_of_a_newer_writer_is_refused_until_predictions_agree(self):
+        model = make_pipeline(copy.copy(SCALER), MODEL)
+        model[0].clip = True
+        files = {"m.pkl": saved_by("9.1.2", model), "sample.csv": ROWS}
+        expected = "setting `clip` of StandardScaler.* pin scikit-learn==9.1.2.* --sample-predictions FILE"
+        self.assertRegex(self.refusal(files, file="m.pkl"), expected)
+        pushed = self.load(files | {"sample-predictions.csv": pd.DataFrame({"prediction": LABELS})}, file="m.pkl")
+        self.assertEqual(pushed.faults, "")
+        self.assertRegex(self.load(files, file="m.pkl", version={"registered": pushed.signature()}).faults, expected)
+        self.assertEqual(self.load({"m.pkl": saved_by("1.0.2", model)}, file="m.pkl").faults, "")
+
+    @pytest.mark.long
+    def test_no_fitted_estimator_of_the_installed_release_has_an_unknown_setting(self):
+        self.enterContext(warnings.catch_warnings(action="ignore"))
+        rows, found = SCALER.transform(ROWS[:40]).abs(), []
+        for _, kind in all_estimators():
+            with contextlib.suppress(Exception):
+                found.append(kind().fit(rows, np.arange(40) % 2))
+        self.assertGreater(len(found), 150)
+        parts = encoders.objects_within(found)
+        self.assertEqual([name for part in parts for name in misreads.unknown_settings(part)], [])
+
+    def test_a_file_of_a_newer_major_xgboost_is_refused_until_predictions_agree(self):
+        booster = xgboost.train({"nthread": 1}, xgboost.DMatrix(ROWS, ROWS.age), 2)
+        saved = json.loads(booster.save_raw("json"))
+        major = saved["version"][0]
+
+        def load(release, **files):
+            files |= {"m.json": json.dumps(saved | {"version": release}, separators=(",", ":")), "sample.csv": ROWS}
+            return self.load(files, file="m.json", kind="xgboost")
+
+        self.assertIn(f"saved with XGBoost {major}.99, runs on", load([major, 99, 0]).description["writers"])
+        self.assertRaisesRegex(Refused, rf"pin xgboost=={major + 1}\.0\.\* ", load, [major + 1, 0, 0])
+        table = pd.DataFrame({"prediction": booster.inplace_predict(ROWS)})
+        self.assertEqual(load([major + 1, 0, 0], **{"sample-predictions.csv": table}).faults, "")
 
     def test_a_logistic_regression_is_refused_if_its_probabilities_have_changed(self):
         binary = linear_model.LogisticRegression().fit(SCALER.transform(ROWS), ROWS.age > 50)

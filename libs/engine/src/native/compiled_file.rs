@@ -62,7 +62,12 @@ pub(super) fn open(path: &Path) -> Result<TreeModel, TreeError> {
     if path.metadata().is_ok_and(|metadata| metadata.len() > PLAN_BYTES_MAX) {
         return Err(unsupported(format!("it is larger than {} MiB", PLAN_BYTES_MAX >> 20)));
     }
-    read(std::fs::read(path).map_err(|error| TreeError::Invalid(error.to_string()))?.into())
+    let mut model = read(std::fs::read(path).map_err(|error| TreeError::Invalid(error.to_string()))?.into())?;
+    // They are about the files from which it was compiled, and were printed then.
+    if let Scoring::Plan(scoring) = &mut model.scoring {
+        scoring.notes.faults.clear();
+    }
+    Ok(model)
 }
 
 /// Anyone who may push a model may have written the file, so nothing in it is trusted.

@@ -146,7 +146,7 @@ def current_list(first: str, file: str | None) -> dict[str, str]:
             return resolve(latest, file)
         except NotServable as error:
             print(error)
-            versions.warn(
+            versions.detail(
                 f"{file} could not be resolved again, so the model gets the packages of an earlier installation, "
                 "although the index may have newer releases. The log has the reason."
             )

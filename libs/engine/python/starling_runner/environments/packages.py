@@ -49,7 +49,7 @@ def prepare(order, files):
     """Returns if the interpreter is the one for the model. If Starling installs an environment, this process goes on as
     its interpreter, with the `files` by which it hears of the node, and without the variables of installers."""
     handed = take_over()
-    versions.warned.extend(handed.get("warned", ()))
+    versions.notes.update(handed.get("notes", {}))
     versions.installs = order["environments"] is not None
     versions.first_failure = handed.get("failure")
     if "listed_in" in handed:
@@ -59,7 +59,7 @@ def prepare(order, files):
         first_start.update(handed["first_start"])
         return
     version = Version.read()
-    unread.warn()
+    unread.note()
     if not versions.installs:
         pins.check_list(version.packages or [], version.is_node)
         pins.check()
@@ -69,7 +69,7 @@ def prepare(order, files):
         listed = None if version.packages is None else tuple(version.packages)
         recipe = replace(declared_recipe(declared.package_files()), listed=listed, is_new=listed is None)
         if recipe.file == PROJECT and not shutil.which("uv") and unread.has_sources_of_uv():
-            versions.warn(f"pip does not read the indexes and sources in `tool.uv` of {PROJECT}. Install uv.")
+            versions.detail(f"pip does not read the indexes and sources in `tool.uv` of {PROJECT}. Install uv.")
         enter(recipe, order, files, {})
     else:
         enter_declared(version, order, files)
@@ -93,7 +93,7 @@ def enter_declared(version: Version, order: dict[str, Any], files: list[int]) ->
 
 def enter_earlier(order: dict[str, Any], files: list[int]) -> None:
     print(f"The environment that the model's files describe has failed: {versions.first_failure}")
-    versions.warn(
+    versions.fault(
         f"This version does not load in the environment that its files describe, so {earlier_words()}. The node's log "
         "has the reason. Correct it, and push the model again or restart the node."
     )
@@ -118,7 +118,7 @@ def declared_recipe(listed: list[str]) -> Recipe:
     if UV_LOCK in listed and (obstacle := obstacle_to_lock()):
         if REQUIREMENTS not in listed:
             raise NotServable(f"{UV_LOCK} cannot be used: {obstacle}, or export it as {REQUIREMENTS}")
-        versions.warn(f"The packages come from {REQUIREMENTS}, because {UV_LOCK} cannot be used: {obstacle}.")
+        versions.detail(f"The packages come from {REQUIREMENTS}, because {UV_LOCK} cannot be used: {obstacle}.")
         listed = [REQUIREMENTS]
     file = listed[0] if listed else None
     python = declared.python()
@@ -154,17 +154,17 @@ def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[s
     try:
         place = environment(order["environments"], recipe, stored_at)
     except NoInterpreter as error:
-        # MLmodel only records a version, and most models load in others too. Its difference gets a warning.
+        # MLmodel only records a version, and most models load in others too. The push names the difference.
         if recipe.python is None or recipe.python.file != MLMODEL:
             raise
         print(error)
         place = environment(order["environments"], replace(recipe, python=None), stored_at)
-    warn_of_differences(place, recipe)
+    note_differences(place, recipe)
     hidden = {*order["of_installers"], "PYTHONPATH"}
     variables = {name: value for name, value in os.environ.items() if name not in hidden}
     # The programs that the model starts get its environment too.
     variables |= {"VIRTUAL_ENV": place, "PATH": os.pathsep.join([os.path.join(place, "bin"), *os.get_exec_path()])}
-    handed = {"warned": versions.warned, "failure": versions.first_failure, "first_start": start}
+    handed = {"notes": versions.notes, "failure": versions.first_failure, "first_start": start}
     handed["listed_in"] = recipe.file or REQUIREMENTS
     handed["unread"] = versions.unread
     handed["environment"] = package_lists.list_of(place)
@@ -172,15 +172,15 @@ def enter(recipe: Recipe, order: dict[str, Any], files: list[int], start: dict[s
     become(python_in(place), order, files, variables, handed)
 
 
-def warn_of_differences(place: str, recipe: Recipe) -> None:
+def note_differences(place: str, recipe: Recipe) -> None:
     """Names what the list cannot keep equal on all nodes."""
     if recipe.listed is not None and (found := package_lists.differences(place, package_lists.parsed(recipe.listed))):
-        versions.warn(
+        versions.detail(
             "Compared with the packages that this version was pushed with, its environment here "
             f"{versions.some_of(found)}. Give all nodes the same Python, platform and installer."
         )
     if recipe.file != UV_LOCK and (moving := package_lists.from_branches(place)):
-        versions.warn(
+        versions.detail(
             f"{recipe.file} names no commit for {versions.some_of(moving)}, so nodes may install different code. Add "
             "the commit to the address."
         )

@@ -26,12 +26,12 @@ def check() -> None:
             f"{REQUIREMENTS} asks for {'; '.join(wrong)} for {sys.executable}. Install what is missing, or "
             f"{versions.LET_INSTALL}"
         )
-    warn_of(REQUIREMENTS, list(unmet))
+    note_unmet(REQUIREMENTS, list(unmet))
     for compare in (compare_other_packages, compare_python):
         try:
             compare()
         except NotServable as error:
-            versions.warn(f"The model's environment was not fully checked: {error}.")
+            versions.detail(f"The model's environment was not fully checked: {error}.")
 
 
 def check_list(listed: list[str], is_node: bool) -> None:
@@ -47,20 +47,20 @@ def check_list(listed: list[str], is_node: bool) -> None:
     words = f"version was pushed with {versions.some_of(unmet)}. Install what it had, or {versions.LET_INSTALL}"
     if is_node:
         raise NotServable(f"this {words}")
-    versions.warn(f"This {words}.")
+    versions.fault(f"This {words}.")
 
 
 def compare_other_packages() -> None:
     for file in declared.package_files():
         if file != REQUIREMENTS:
-            warn_of(file, list(differences(file)))
+            note_unmet(file, list(differences(file)))
 
 
 def compare_python() -> None:
     """The version in MLmodel is that of a writer, and is compared with the others."""
     wanted = declared.python()
     if wanted and wanted.file != MLMODEL and not specifiers.satisfies(versions.PYTHON, wanted.specifier):
-        versions.warn(
+        versions.detail(
             f"{wanted.file} asks for Python {wanted.name}, and the model runs on {versions.PYTHON}. Choose such an "
             f"interpreter (config key `python`, or STARLING_PYTHON), or {versions.LET_INSTALL}."
         )
@@ -84,9 +84,9 @@ def differences(file: str) -> dict[str, bool]:
     return unmet
 
 
-def warn_of(file: str, unmet: list[str]) -> None:
+def note_unmet(file: str, unmet: list[str]) -> None:
     if unmet:
-        versions.warn(
+        versions.detail(
             f"{file} asks for {versions.some_of(unmet)}. Install what it asks for, or {versions.LET_INSTALL}."
         )
 

@@ -23,12 +23,12 @@ LISTS = {
 LOCKS = ("Pipfile.lock", "pdm.lock", "pixi.lock", "poetry.lock", "pylock.toml")
 
 
-def warn() -> None:
+def note() -> None:
     # The callers report a file that is not valid.
     with contextlib.suppress(NotServable):
         if found := dependencies():
             versions.unread = " and ".join(found)
-            versions.warn(f"Starling does not read {versions.unread}. Export the packages as {REQUIREMENTS}.")
+            versions.detail(f"Starling does not read {versions.unread}. Export the packages as {REQUIREMENTS}.")
 
 
 def dependencies() -> list[str]:

@@ -99,7 +99,7 @@ def refuse_code(name: str, logged: str | None) -> None:
         cure += "" if versions.installs else f" and {versions.LET_INSTALL}"
     if Version.read().registered is None:
         raise NotServable(f"{fault}. {cure}")
-    versions.warn(f"The predictions of this version may be wrong, because {fault}. {cure}.")
+    versions.fault(f"The predictions of this version may be wrong, because {fault}. {cure}.")
 
 
 def pieces(path: str) -> Iterator[bytes]:

@@ -10,18 +10,11 @@ from .inputs import EXPRESSIONS_MAX, Value
 from .plan_file import Prevented
 from .rows import FINITE, Rows, dtype_of
 
-TIES_AT_EDGES = (
-    "The edges of bins can be values of training rows, and the native engine may round a logarithm, a power, a sine "
-    "or a projection differently from Python. For a value that occurs in training, rounding may decide a tie; "
-    "`--engine python` rounds as the library."
-)
-
 
 def binned(discretizer: Any, rows: Rows) -> Sequence[Value]:
     dtype = dtype_of(discretizer.transform(rows.example))
     rounding = ["to_single"] if dtype == "float32" else []
-    if rows.is_inexact:
-        rows.inputs.warnings.append(TIES_AT_EDGES)
+    rows.inputs.has_ties |= rows.is_inexact
     values = []
     for value, edges in zip(rows.numbers(discretizer.n_features_in_), discretizer.bin_edges_, strict=True):
         index = rows.inputs.compute({"bin": list(map(float, edges[1:-1]))}, value.then(*rounding, *FINITE), dtype=dtype)

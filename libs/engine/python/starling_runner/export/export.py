@@ -55,12 +55,12 @@ TRANSFORMED_COLUMNS_MAX = 2048
 ADVICE_SECONDS = 2
 # Estimators of earlier releases lack attributes that the exporters read.
 OLDEST_SKLEARN = "1.4"
+PUSH_NATIVE = "push it with `--engine native`"
 SEARCHES = {f"sklearn.{name}SearchCV" for name in ("Grid", "Randomized", "HalvingGrid", "HalvingRandom")}
 
-TIES_AT_THRESHOLDS = (
-    "Histogram boosting splits at values of its training rows, and the native engine may round a logarithm, a power, "
-    "a sine or a projection differently from Python. For a value that occurs in training, rounding may decide a tie; "
-    "`--engine python` rounds as the library."
+TIES = (
+    "its bins or histogram boosting split at training values of a projection, a logarithm, a power or a sine, where the "
+    "native engine's rounding may decide a tie"
 )
 
 # By the class of a pickled object.
@@ -99,10 +99,15 @@ def export(runs: Any, kind: str, traces: bool = False) -> dict[str, str]:
         write_reference_rows(runs.loaded.reference_rows, threshold_rows(inputs, runs.sample))
         ignored = [runs.inputs[index]["name"] for index in plan.get("ignored_inputs", ())]
         runs.loaded = replace(runs.loaded, ignored=ignored)
-        for note in inputs.warnings:
-            versions.warn(note)
+        if inputs.has_ties:
+            versions.detail(f"The model may differ from Python, because {TIES}.")
+        if own_code and own_code.started and (dropped := own_code.started.trace.dropped):
+            versions.detail(f"Compiled code prints and logs nothing, so it leaves out {dropped}.")
 
     reason = obstacle_to(write)
+    if reason == TIES:
+        versions.speed(f"{PUSH_NATIVE}, if you accept its rounding")
+        runs.correction = runs.correction or "it now runs in Python, which decides ties as in training"
     return {"prevented": reason} if reason else {"file": PLAN_FILE}
 
 
@@ -116,14 +121,12 @@ def advise(runs: Any, kind: str) -> None:
     except OutOfTime:
         return
     if not reason:
-        versions.warn("its code can be compiled, which is usually several times faster; push it with `--engine native`")
+        versions.speed(PUSH_NATIVE)
     elif kind != "code" and own_code.is_met:
-        versions.warn(f"`--engine native` would not compile its code, because {reason}")
-    elif kind == "code" and not runs.loaded.declares_no_state:
-        versions.warn(
-            "if it keeps nothing between calls, set `stateless = True` in model.py; it then uses more cores under "
-            "load, and its fitted objects may run in the native engine"
-        )
+        versions.detail(f"`--engine native` would not compile its code, because {reason}")
+    elif kind == "code" and runs.loaded.is_declared and not runs.loaded.declares_no_state:
+        # Without `independent_rows`, the node advises both.
+        versions.speed("set `stateless = True` in model.py, if that is true of your code")
 
 
 def has_predictor() -> bool:
@@ -168,12 +171,12 @@ def write_reference_rows(*tables: Sequence[Any]) -> None:
 
 
 def plan_of(runs: Any, kind: str, own_code: OwnCode | None) -> tuple[dict[str, Any], Inputs]:
-    """Also returns the inputs, which hold the warnings for the user."""
+    """`own_code` is None unless the user has asked for the native engine."""
     call = runs.loaded.call
     if runs.loaded.export_obstacle:
         raise Prevented(runs.loaded.export_obstacle)
     if runs.json_outputs:
-        raise Prevented("it has the option --json-outputs")
+        raise Prevented("it returns JSON values")
     if kind == "code" and (runs.loaded.parameters or runs.loaded.takes_any_parameter):
         raise Prevented("its `predict` takes `params`")
     if kind == "code" and not isinstance(runs.form, Named):
@@ -205,8 +208,8 @@ def plan_of(runs: Any, kind: str, own_code: OwnCode | None) -> tuple[dict[str, A
         if not library and "probabilities" not in outputs:
             del outputs["label"]
         outputs = ended(call.ending, outputs, answer)
-    if tracer and tracer.trace.dropped:
-        inputs.warnings.append(f"Compiled code prints and logs nothing, so it leaves out {tracer.trace.dropped}.")
+    if inputs.has_ties and not own_code:
+        raise Prevented(TIES)
     ignored = [place for place, spec in enumerate(runs.inputs) if spec["name"] in runs.loaded.ignored]
     further = {
         name: typed(exported.outputs[name], spec) for name, spec in runs.scores.items() if name in exported.outputs
@@ -264,7 +267,7 @@ def export_estimator(model: Any, rows: Rows, library: str | None = None) -> Expo
     if name not in EXPORTERS:
         raise other_class(model)
     if name.startswith("sklearn.HistGradientBoosting") and rows.is_inexact:
-        rows.inputs.warnings.append(TIES_AT_THRESHOLDS)
+        rows.inputs.has_ties = True
     return EXPORTERS[name](model, rows)
 
 

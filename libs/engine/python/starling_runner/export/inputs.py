@@ -101,8 +101,8 @@ class Inputs:
         self.checked: list[Value] = []
         # The names of the operations on all features.
         self.operations: set[str] = set()
-        # For the user, if the export succeeds.
-        self.warnings: list[str] = []
+        # Whether it splits at training values that the engine may round differently, such as those of a projection.
+        self.has_ties = False
         # Empty if the model takes one matrix.
         self.columns = getattr(runs.form, "columns", ())
         tensors = list(runs.sample.values())

@@ -10,9 +10,10 @@ from typing import Any
 
 import numpy
 
+from .. import versions
 from ..errors import NotServable
 from ..loaded import SAMPLE_NEEDED, Version, class_names
-from . import samples
+from . import samples, trained
 from .features import Estimator, Feature
 from .independence import package_of
 
@@ -65,7 +66,7 @@ def load_xgboost(file: str, version: Version) -> Estimator:
     fields = json.loads(booster.attr("scikit_learn") or "{}")
     writer = fields.get("_estimator_type")
     learner = json.loads(booster.save_config())["learner"]
-    corrections, warnings = [], []
+    corrections = []
     best = booster.attr("best_iteration") if writer and learner["gradient_booster"]["name"] != "gblinear" else None
     # Before 1.6 a file does not say how many trees an iteration has, so each counts as one.
     limit = int(booster.attr("best_ntree_limit") or 0)
@@ -83,7 +84,7 @@ def load_xgboost(file: str, version: Version) -> Estimator:
     ]
     if label_types == ["INT64"] and not isinstance(classes[0], int):
         classes = positions
-        warnings.append("its output 'label' is the position of the class, and not the stored label; push it again")
+        versions.fault("its output 'label' is the position of the class, and not the stored label; push it again")
     labels = numpy.array(classes, object if isinstance(classes[0], str) else None)
     missing = math.nan if fields.get("missing") is None else float(fields["missing"])
     # The exporter reads these.
@@ -93,15 +94,14 @@ def load_xgboost(file: str, version: Version) -> Estimator:
     features = xgboost_features(booster, release)
     coded = [feature.name for feature in features if feature.is_text is None]
     if coded:
-        warnings.append(
+        versions.detail(
             f"the file does not store the categories of {', '.join(map(repr, coded[:20]))}, so requests must send "
             f"their codes (0, 1, 2 and so on); to send the values, {STATE_THEM}"
         )
-    if release > installed:
-        warnings.append(
-            "XGBoost {}.{} saved this model, and the older {}.{} runs it; compare its predictions, or name the newer "
-            "release in requirements.txt".format(*release, *installed)
-        )
+    if release[0] > installed[0]:
+        written, used = ("{}.{}".format(*one) for one in (release, installed))
+        cure = versions.cure("XGBoost", f"{written}.x", used)
+        trained.refuse_unless_compared(f"XGBoost {used} may misread this file of XGBoost {written}. {cure}", version)
     if classes != positions:
         corrections.append("it now answers with the labels that its file stores")
     if not math.isnan(missing):
@@ -151,7 +151,6 @@ def load_xgboost(file: str, version: Version) -> Estimator:
         classes={"probabilities": classes},
         correction=corrections[0] if corrections else None,
         names=[feature.name for feature in features],
-        warnings=warnings,
     )
 
 
@@ -323,13 +322,14 @@ def load_lightgbm(file: str, version: Version) -> Estimator:
         lists = booster.pandas_categorical or []
         if lightgbm_has_rival(lists, lightgbm_infos(booster)[1]):
             doubts.append(f"it does not specify which features its pandas categories belong to; {STATE_THEM}")
+    for doubt in doubts:
+        versions.fault(f"its predictions may be wrong, so push it again: {doubt}")
     return Estimator(
         booster,
         booster.predict,
         lambda texts: lightgbm_features(booster, names, texts),
         correction=correction,
         names=names,
-        warnings=[f"its predictions may be wrong, so push it again: {doubt}" for doubt in doubts],
     )
 
 

@@ -12,7 +12,7 @@ from ..errors import NotServable
 from ..loaded import Loaded, Version
 from .categories import all_request_values, translated, translation
 
-# Most columns that a warning names.
+# Most columns that a message names.
 LISTED_MAX = 20
 # The floats that have fewer digits than those of a request, the narrowest first. The last is a nullable type of
 # pandas, which the libraries widen before they compute.
@@ -107,7 +107,6 @@ class Estimator:
     hints: Callable[[], dict[str, list[Any]]] = dict
     # The model as it was called when its feature names were not found, for the versions that were stored then.
     earlier: "Estimator | None" = None
-    warnings: Sequence[str] = ()
 
     def described(self) -> Sequence[Feature]:
         """Empty for the boosters that describe their features only with the help of a sample."""

@@ -82,15 +82,17 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     by_label = with_none(sample)
     prepare, unprepared = arranged(by_label), base
     base = calling(base, prepare)
-    notes, optional = list(base.warnings), set(unread)
+    optional = set(unread)
 
     unknown = [label for label in order if label not in unread and is_unknown(by_label.get(label, Feature(None)))]
     if tries and unknown and not samples.listed_types():
         from .type_trial import Trial
 
         trial = Trial([base.predict, *base.scores.values()], sample, samples.read(lambda *_: True), estimator.hints())
-        trial.run(unknown)
-        sample, notes, optional = trial.sample, notes + trial.warnings, optional | set(trial.optional)
+        trial.run(unknown, samples.declared_types())
+        sample, optional = trial.sample, optional | set(trial.optional)
+        unprepared = replace(unprepared, details=[*base.details, *trial.details], problems=trial.problems)
+        base = calling(unprepared, prepare)
         by_label = with_none(sample)
     if estimator.takes == "table":
         tried = replace(base, samples=[sample])
@@ -134,7 +136,6 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         feature_names=[str(label) for label in order],
         categories={str(label): feature.known_texts() for label, feature in by_label.items()},
         ignored=[str(label) for label in unread if label in optional],
-        warnings=notes,
         correction=base.correction or correction or in_place(estimator, version, sample, prepare),
     )
     read = {label: by_label[label] for label in order if label not in unread}

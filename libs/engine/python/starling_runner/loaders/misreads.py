@@ -1,7 +1,9 @@
 """Finds fitted states that the installed scikit-learn is known to misread. Such a pickle loads without an error, and then
 gives other answers than in training."""
 
+import contextlib
 import gc
+import inspect
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -11,6 +13,8 @@ from ..environments import specifiers
 from ..loaded import Loaded, Version
 
 LIBRARY = "scikit-learn"
+# With these values, as with None and False, a new setting keeps the behavior of earlier releases.
+NEUTRAL_VALUES = ("auto", "warn", "deprecated")
 # For two classes and one of these losses, the `decision_function` of these classifiers is the logit of their probability.
 LOG_ODDS_LOSSES = (None, "log_loss")
 LOG_ODDS = (
@@ -19,16 +23,42 @@ LOG_ODDS = (
 )
 
 
-def check(loaded: Loaded, kind: str, version: Version) -> None:
-    for fault in dict.fromkeys(filter(None, map(fault_of, parts_of(loaded)))):
-        both = versions.differing.get(LIBRARY)
-        cure = versions.cure(LIBRARY, *both) if both else f"Train it again with the installed {LIBRARY}"
-        warning = f"The model's predictions may be wrong, because {fault}. {cure}."
-        if kind == "code":
-            # The code may never call the object.
-            versions.warn(warning)
-        else:
-            version.refuse_or_warn(f"{fault}{versions.writers()}. {cure}", warning)
+def check(loaded: Loaded, kind: str, version: Version) -> list[str]:
+    """Refuses a saved model that is misread. Returns the problems that may have no effect, each with its remedy."""
+    both, parts = versions.differing.get(LIBRARY), list(parts_of(loaded))
+    cure = versions.cure(LIBRARY, *both) if both else f"Train it again with the installed {LIBRARY}"
+    faults = list(dict.fromkeys(filter(None, map(fault_of, parts))))
+    # A model.py may never call the object.
+    possible = faults if kind == "code" else []
+    for fault in faults if kind != "code" else ():
+        stored = f"The model's predictions may be wrong, because {fault}. {cure}."
+        version.refuse_or_warn(f"{fault}{versions.writers()}. {cure}", stored)
+
+    is_newer = both and specifiers.release(both[0]) > specifiers.release(both[1])
+    if is_newer and (settings := sorted({name for part in parts for name in unknown_settings(part)})):
+        possible.append(f"the installed {LIBRARY} ignores its setting {versions.some_of(settings)}")
+    return [f"{problem}{versions.writers()}. {cure}" for problem in possible]
+
+
+def unknown_settings(part: Any) -> list[str]:
+    """The public attributes that a new estimator of the same class would not have. Fitted ones end in `_`."""
+    kind = type(part)
+    is_of_library = issubclass(kind, sys.modules["sklearn.base"].BaseEstimator) and kind.__module__.startswith(
+        "sklearn."
+    )
+    # Private classes, such as those of Gaussian processes, do not keep that rule.
+    if not is_of_library or kind.__name__.startswith("_"):
+        return []
+    state, known = vars(part), set(inspect.signature(kind).parameters)
+    # Unlike `clone`, this works for a pickle that lacks a parameter which its release has removed.
+    with contextlib.suppress(Exception):
+        known |= vars(kind(**{name: state[name] for name in known & state.keys()})).keys()
+    return [
+        f"`{name}` of {kind.__name__}"
+        for name, value in state.items()
+        if name not in known and name == name.strip("_")
+        if value is not None and value is not False and not (isinstance(value, str) and value in NEUTRAL_VALUES)
+    ]
 
 
 def parts_of(loaded: Loaded) -> Iterable[Any]:

@@ -51,7 +51,7 @@ class Unsigned:
             return
         yield from (partial(self.prepare, way) for one in variants for way in ways.ways_of_push(one, version))
         if version.registered is not None:
-            yield from (partial(with_warning, way, variants[0], version) for way in earlier)
+            yield from (partial(with_note, way, variants[0], version) for way in earlier)
             yield from (partial(self.prepare, way) for one in variants for way in ways.ways_of_stored(one, version))
 
     def variants(self) -> list[Estimator]:
@@ -114,9 +114,9 @@ def as_sample(example: Any) -> Iterator[None]:
         os.remove(SAMPLE_JSON)
 
 
-def with_warning(way: Way, estimator: Estimator, version: Version) -> Loaded:
+def with_note(way: Way, estimator: Estimator, version: Version) -> Loaded:
     loaded = way()
     # A stored version must load even if its features cannot be described.
     with contextlib.suppress(Exception):
-        loaded = replace(loaded, warnings=[ways.stored_warning(estimator, version)])
+        loaded = ways.with_stored_note(loaded, estimator, version)
     return loaded

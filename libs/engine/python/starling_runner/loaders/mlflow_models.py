@@ -267,7 +267,7 @@ def row_by_row(base: Loaded, split: Callable[[Any], Any]) -> Loaded:
         of_row = base.mlflow_form() if base.mlflow_form else "values"
         return "record" if of_row == "columns" else of_row
 
-    return replace(base, predict=predict, doubt=None, mlflow_form=form)
+    return replace(base, predict=predict, doubt=None, is_declared=not base.is_stateless, mlflow_form=form)
 
 
 def as_table(base: Loaded, declared: list[Column], rows: Any) -> Loaded:

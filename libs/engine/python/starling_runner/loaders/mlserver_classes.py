@@ -32,7 +32,7 @@ class ClassRuns:
         # Classes for older releases of MLServer return None.
         if self.model.ready is False:
             raise NotServable("the class's `load` returned False, so it is not ready; make it raise the reason")
-        warn_of_unserved_methods(self.model)
+        note_unserved_methods(self.model)
 
     def describe(self) -> None:
         """The signature serves only the metadata and the log, so no request needs to fit it."""
@@ -48,8 +48,7 @@ class ClassRuns:
                 "ignored": [],
             },
             "feature_names": [],
-            "warnings": list(versions.notices()),
-            **versions.notes,
+            **versions.described(),
             "packages": versions.in_use(),
             "environment": versions.environment,
             "refuses_probes": True,
@@ -139,12 +138,12 @@ def spec_of(tensor: Any) -> dict[str, Any]:
     return {"name": tensor.name, "datatype": getattr(tensor.datatype, "value", tensor.datatype), "shape": tensor.shape}
 
 
-def warn_of_unserved_methods(model: Any) -> None:
+def note_unserved_methods(model: Any) -> None:
     from mlserver import MLModel
     from mlserver.handlers import get_custom_handlers
 
     paths = sorted({handler.rest_path for handler, _ in get_custom_handlers(model)})
     if paths:
-        versions.warn(f"The class's `custom_handler` endpoints are not served: {', '.join(paths)}.")
+        versions.detail(f"The class's `custom_handler` endpoints are not served: {', '.join(paths)}.")
     if getattr(type(model), "predict_stream", None) is not getattr(MLModel, "predict_stream", None):
-        versions.warn("The class's `predict_stream` is not served.")
+        versions.detail("The class's `predict_stream` is not served.")

@@ -155,7 +155,7 @@ def refuse(problem: str) -> None:
     if version.is_node:
         version.refuse_or_warn(f"it {problem}", f"The model {problem}. Then push it again.")
     else:
-        versions.warn(f"The model {problem}.")
+        versions.fault(f"The model {problem}.")
 
 
 def is_outside(path: str) -> bool:

@@ -66,14 +66,14 @@ class Comparison:
 def checked(
     loaded: Loaded, library: Callable[[Any], Any], arrange: Callable[[Any], Any], features: dict[Any, Feature]
 ) -> Loaded:
-    """Adds the reference rows, and warnings about the categories that requests miss."""
+    """Adds the reference rows, and notes about the categories that requests miss."""
     columns = [one for one in loaded.form.columns if one.label in features and is_encoded(features[one.label], one)]
     varied = {column.label: pairs_of(features[column.label], column) for column in columns}
     unreachable = [label for label, pairs in varied.items() if len(pairs) < len(features[label].categories)]
     varied = {label: pairs for label, pairs in varied.items() if pairs}
     comparison, end = Comparison(loaded, library, arrange, features), time.monotonic() + SECONDS_MAX
     count = min(max(map(len, varied.values()), default=0), ROWS_MAX)
-    warnings, differing = list(loaded.warnings), list[Any]()
+    differing: list[Any] = []
     for start in range(0, count, CALL_ROWS):
         rows = range(start, min(start + CALL_ROWS, count))
         if not comparison.agrees(varied, rows):
@@ -82,17 +82,18 @@ def checked(
         if differing or time.monotonic() > end:
             break
     if unreachable:
-        warnings.append(
+        detail = (
             f"the model has learned categories in {names(unreachable)} that no request can hold, such as both None "
             "and NaN; train it on texts or numbers with one kind of missing value, or convert them in a model.py"
         )
+        loaded = replace(loaded, details=[*loaded.details, detail])
     if differing:
-        warnings.append(
+        problem = (
             f"the model predicts differently for the categories that it has learned in {names(differing)} than for "
             "their values in a request; give a sample with the types of the training data, or convert them in a model.py"
         )
-        return replace(loaded, warnings=warnings, misread=differing)
-    return replace(loaded, warnings=warnings, reference_rows=comparison.tensors(varied, range(count)) if count else ())
+        return replace(loaded, problems=[*loaded.problems, problem], misread=differing)
+    return replace(loaded, reference_rows=comparison.tensors(varied, range(count)) if count else ())
 
 
 def is_encoded(feature: Feature, column: Column) -> bool:

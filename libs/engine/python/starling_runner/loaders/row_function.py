@@ -26,8 +26,7 @@ def over_rows(loaded: Loaded, function: Callable[..., Any], version: Version) ->
     row_class = row_class_of(function)
     check_further_arguments(function, version)
     form = Rows(schema_of(row_class) if row_class else {}, sample_rows(loaded.samples))
-    if version.registered is None:
-        warn_of_fields(form)
+    note_fields(form)
     is_async = event_loop.is_async(function)
     adapter = result_adapter_of(function)
 
@@ -76,10 +75,8 @@ def row_class_of(function: Callable[..., Any]) -> Any:
 
 def check_further_arguments(function: Callable[..., Any], version: Version) -> None:
     """They keep their defaults, and one such as `Query(False)` would count as true."""
-    if version.registered is not None:
-        return
-    _, *others = inspect.signature(function).parameters.values()
-    for one in others:
+    others = list(inspect.signature(function).parameters.values())[1:]
+    for one in others if version.registered is None else ():
         is_required = one.default is one.empty and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
         if type(one.default).__module__ == "fastapi.params" or is_required and one.name != "params":
             raise NotServable(
@@ -87,7 +84,7 @@ def check_further_arguments(function: Callable[..., Any], version: Version) -> N
                 "and `params` or a field of the row for a value of the request"
             )
     if names := [repr(one.name) for one in others if one.name != "params" and isinstance(one.default, QUERY_TYPES)]:
-        versions.warn(
+        versions.detail(
             f"Requests cannot set {versions.some_of(names)} of `predict_row`. Declare query parameters in `params`."
         )
 
@@ -118,21 +115,21 @@ def sample_rows(samples: Sequence[Any]) -> list[dict[str, Any]]:
     return rows
 
 
-def warn_of_fields(form: Rows) -> None:
+def note_fields(form: Rows) -> None:
     if nested := [repr(field.name) for field in form.inputs if field.name != field.key]:
-        versions.warn(
+        versions.detail(
             f"Nested fields are inputs with dotted names: {versions.some_of(nested)}. Requests may nest them, but "
             "streams and tables need those names."
         )
     if hiding := [repr(field.name) for field in all_fields(form.fields) if field.hides_null]:
-        versions.warn(f"A null gives the default, where FastAPI would give None, in {versions.some_of(hiding)}.")
+        versions.detail(f"A null gives the default, where FastAPI would give None, in {versions.some_of(hiding)}.")
     if decimals := [repr(field.name) for field in form.inputs if field.is_decimal]:
-        versions.warn(
+        versions.detail(
             f"Decimals are string inputs, which keep all digits: {versions.some_of(decimals)}. "
             'Requests must quote a fraction, such as "19.90". To accept 19.90, use `float`.'
         )
     if untyped := [repr(field.name) for field in form.inputs if field.is_untyped]:
-        versions.warn(
+        versions.detail(
             f"Fields without a type are converted to the one that the sample has: {versions.some_of(untyped)}."
         )
 

@@ -228,7 +228,7 @@ def joined(body: Sequence[Step], version: Version) -> Estimator:
             rows = step.transform(rows)
         return alone.predict(as_trained(rows, alone.names, categories))
 
-    return replace(model, predict=predict, classes=alone.classes, warnings=alone.warnings, scores={})
+    return replace(model, predict=predict, classes=alone.classes, scores={})
 
 
 def as_trained(rows: Any, names: Sequence[str | None], categories: dict[int, Any]) -> Any:

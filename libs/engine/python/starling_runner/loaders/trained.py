@@ -58,7 +58,7 @@ def rows_compared(runs: Any, kind: str, version: Version) -> int:
     if not is_given():
         return 0
     if kind == "code":
-        versions.warn(f"{CSV_FILE} is not compared with a model.py, which takes golden samples instead.")
+        versions.detail(f"{CSV_FILE} is not compared with a model.py, which takes golden samples instead.")
         return 0
     try:
         try:
@@ -69,7 +69,7 @@ def rows_compared(runs: Any, kind: str, version: Version) -> int:
         if version.registered is None:
             raise
         # Its push would have been refused, so it is from a release to which the name of the file meant nothing.
-        versions.warn(f"The model is not compared with its training, because {error}.")
+        versions.detail(f"The model is not compared with its training, because {error}.")
         return 0
 
 
@@ -159,7 +159,7 @@ def compare(runs: Any, expected: Predictions, kind: str, follows_a_model: bool, 
                 f"they were before any step{versions.writers()}{cures}"
             )
     if differing:
-        versions.warn(
+        versions.detail(
             f"The model differs from the training predictions in {len(differing)} of {rows} rows, first in row "
             f"{min(differing) + 1}. Rounding in an earlier step can explain that much, but so can a similar model."
         )

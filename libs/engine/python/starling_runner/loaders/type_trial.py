@@ -6,7 +6,7 @@ column is predicted in both forms, and gets the form whose values move the predi
 
 import re
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import numpy
@@ -17,7 +17,7 @@ from .trials import Answer, answer_of, are_equal
 
 # Rows in each call, and thus most values that are tried at once.
 ROWS = 16
-# The columns that are left after this time keep their types, with a warning.
+# The columns that are left after this time keep their types.
 SECONDS_MAX = 10
 # Most columns that are tried as text one by one, if the model fails on the sample as it was read.
 REPAIRS_MAX = 16
@@ -39,15 +39,17 @@ class Trial:
         self.written = written
         self.hints = {name: texts_of(known) for name, known in hints.items()}
         self.optional: list[Any] = []
-        self.warnings: list[str] = []
+        # As in `Loaded`.
+        self.details: list[str] = []
+        self.problems: list[str] = []
 
-    def run(self, labels: Sequence[Any]) -> None:
-        """Tries the columns with these labels."""
+    def run(self, labels: Sequence[Any], typed: Collection[str]) -> None:
+        """Tries the columns with these labels. `typed` names those whose types the sample states."""
         end = time.monotonic() + SECONDS_MAX
         open_labels = [label for label in labels if self.may_be_either(label)]
         if not self.make_work(open_labels):
             return
-        unclear = []
+        unclear, ambiguous = [], []
         for label in labels:
             is_late = time.monotonic() > end
             if not is_late and self.is_unneeded(label):
@@ -57,10 +59,17 @@ class Trial:
                     unclear.append(label)
             elif label in open_labels and (is_late or not self.find_type(label)):
                 unclear.append(label)
+                if not is_late and str(label) not in typed and self.depends_on_type(label):
+                    ambiguous.append(f"'{label}'")
+        if ambiguous:
+            self.problems.append(
+                f"it predicts differently for {listed(ambiguous)} as numbers and as text, and nothing shows which it was "
+                "trained with. Give training rows with their types, by `--sample rows.parquet`"
+            )
         advice = "give a sample with typical rows" if self.written is None else "convert it in a model.py"
         for is_text, form in ((False, "numbers"), (True, "text")):
             if names := [f"'{label}'" for label in unclear if self.is_text(label) == is_text]:
-                self.warnings.append(
+                self.details.append(
                     f"neither the file nor trial predictions show whether the model takes {listed(names)} as numbers "
                     f"or as text, and it gets {form}; if it was trained otherwise, {advice}"
                 )
@@ -127,6 +136,12 @@ class Trial:
                 return False
             self.sample = changed
         return is_certain
+
+    def depends_on_type(self, label: Any) -> bool:
+        """Whether the model takes the same digits as text and as numbers, and predicts differently for them."""
+        digits = [text for text in self.values(label)[0] or USUAL_VALUES if DIGITS.fullmatch(text)]
+        as_texts, as_integers = (self.answer_for(label, form) for form in (digits, numbers_of(digits, int)))
+        return as_texts is not None and as_integers is not None and not are_equal(as_texts, as_integers)
 
     def with_numbers(self, label: Any) -> Any:
         sample = self.sample.copy()

@@ -36,7 +36,7 @@ def ways_of_stored(estimator: Estimator, version: Version) -> Iterator[Callable[
 def base_of(one: Estimator) -> Loaded:
     doubt = independence.doubt_about(one.model)
     base = Loaded((), one.predict, doubt, classes=one.classes, correction=one.correction, scores=one.scores)
-    return replace(base, warnings=one.warnings, has_own_threads=has_own_threads(one.model))
+    return replace(base, has_own_threads=has_own_threads(one.model))
 
 
 def has_own_threads(model: Any) -> bool:
@@ -88,7 +88,7 @@ def stored_ways(base: Loaded, estimator: Estimator, version: Version) -> Iterato
         found = estimator.features(texts)
         return [with_type(one, type_of(place, one), estimator) for place, one in enumerate(found)] if found else None
 
-    base = replace(base, warnings=[*base.warnings, stored_warning(estimator, version)])
+    base = with_stored_note(base, estimator, version)
     yield from new_ways(base, replace(estimator, features=features), version, tries=False)
     yield lambda: for_rows(base, estimator, version, required(samples.read_with_pandas()), tries=False)
     yield lambda: as_registered(base, estimator)
@@ -106,7 +106,7 @@ def registered_types(estimator: Estimator, version: Version) -> Callable[[int, F
     return type_of
 
 
-def stored_warning(estimator: Estimator, version: Version) -> str:
+def with_stored_note(loaded: Loaded, estimator: Estimator, version: Version) -> Loaded:
     type_of = registered_types(estimator, version)
     described = enumerate(estimator.described())
     codes = [
@@ -115,11 +115,13 @@ def stored_warning(estimator: Estimator, version: Version) -> str:
         if one.is_text and type_of(place, one) not in (None, "BYTES")
     ]
     if codes:
-        return (
+        fault = (
             f"the model was trained with text in {listed(codes)}, but this version was registered with numbers there, "
             "so its predictions may be wrong; push the file again"
         )
-    return "this version keeps the inputs that it was registered with; push the file again for those that it describes"
+        return replace(loaded, faults=[fault])
+    kept = "this version keeps the inputs that it was registered with; push the file again for those that it describes"
+    return replace(loaded, details=[kept])
 
 
 def with_type(feature: Feature, datatype: str | None, estimator: Estimator) -> Feature:

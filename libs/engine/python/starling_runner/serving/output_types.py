@@ -36,9 +36,9 @@ def check_sample(found: Mapping[str, set[str]]) -> None:
             raise NotServable(f"the output '{name}' has {' and '.join(sorted(types))}; {REMEDY}")
 
 
-def warn_of_sparse(names: Collection[str]) -> None:
+def note_sparse(names: Collection[str]) -> None:
     if names:
-        versions.warn(
+        versions.detail(
             "Fields that only some results have are null in the others, where FastAPI would leave them out: "
             f"{versions.some_of(sorted(map(repr, names)))}."
         )

@@ -99,8 +99,7 @@ class Runs:
         if self.loaded.keeps_json_types:
             self.output_types = output_types.types_in([fields for _, fields in answered], self.nested)
             output_types.check_sample(self.output_types)
-            if registered is None:
-                output_types.warn_of_sparse(self.sparse)
+            output_types.note_sparse(self.sparse)
         outputs = []
         for rows, fields in answered:
             names = [spec["name"] for spec in outputs] or fields
@@ -166,10 +165,9 @@ class Runs:
         facts["mlflow_form"] = self.loaded.mlflow_form and self.loaded.mlflow_form()
         facts["json_outputs"] = [spec["name"] for spec in self.outputs if spec["name"] in self.json_outputs]
         facts["feature_names"] = list(self.loaded.feature_names)
-        facts["warnings"] = [*versions.notices(), *self.loaded.warnings]
-        facts["faults"] = [*versions.notes["faults"], *self.loaded.faults]
-        facts["speed"] = versions.notes["speed"]
-        facts["details"] = [*versions.notes["details"], *self.loaded.details]
+        facts |= versions.described(self.loaded.faults, self.loaded.details)
+        # Nodes of 88d54233a need this key in a compiled file.
+        facts["warnings"] = []
         facts["packages"] = versions.in_use()
         facts["environment"] = versions.environment
         facts["has_own_threads"] = self.loaded.has_own_threads
