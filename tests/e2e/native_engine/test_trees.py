@@ -196,7 +196,7 @@ class FilesOfOtherReleases(TreeEngineTest):
 
     def test_a_file_without_its_categories_takes_codes_and_says_so(self):
         model = self.push(ROOT / "libs/trees/tests/releases/xgboost-2.1.4/categories.ubj")
-        described = " ".join(self.node.run("describe", "model", model).split())
+        described = " ".join(self.node.run("describe", "version", model, "v1").split())
         self.assertIn("does not store the categories of 'city', so requests must send their codes", described)
 
 

@@ -115,7 +115,9 @@ class Homes(unittest.TestCase):
         node = self.start(self.folder)
         file = self.folder / "factor"
         code = f"import os\nfactor = float(open('{file}').read()) if os.path.exists('{file}') else 1.0\n"
-        self.assertEqual(self.push(node, "stored", code + "sample = [1.0]\npredict = lambda rows: [factor] * len(rows)")[0], 0)
+        self.assertEqual(
+            self.push(node, "stored", code + "sample = [1.0]\npredict = lambda rows: [factor] * len(rows)")[0], 0
+        )
         file.write_text("3")
         node.end()
         node.start_again()

@@ -309,8 +309,8 @@ sample = {"n": 1}
             def predict_row(row: Row) -> Row | Refusal:
                 return row if row.n == 1 else Refusal(final=False)
         """
-        done = node.attempt("model", "push", "union", model("union", self.HEAD + textwrap.dedent(code)))
-        self.assertIn("would leave them out: 'final'; 'n'.", message_of(done))
+        node.run("model", "push", "union", model("union", self.HEAD + textwrap.dedent(code)))
+        self.assertIn("would leave them out: 'final'; 'n'.", node.details("union"))
         self.assertEqual(predict("union", {"n": 2}), (200, {"n": None, "final": False}))
 
         code = "def predict_row(row: Row) -> float | None: return None if row.n == 1 else 0.5"
@@ -490,7 +490,8 @@ class Pushes(unittest.TestCase):
 sample = {{"amount": 1.5, "fees": [decimal.Decimal("0.1")], "tag": "a"}}
 def predict_row(row: Row): return {{"sum": str(sum(row.fees, row.amount))}}
 """
-        message = message_of(node.attempt("model", "push", "decimal", model("decimal", code)))
+        node.run("model", "push", "decimal", model("decimal", code))
+        message = node.details("decimal")
         self.assertIn("keep all digits: 'amount'; 'fees'.", message)
         self.assertIn("that the sample has: 'tag'.", message)
         for amount in ("1.10", "12345678901234567.89", 20):

@@ -216,7 +216,9 @@ class Hints(NativeTest):
         self.assertIn("the model is models/model.pkl", pushed.stderr)
         self.assert_close(self.answer("nested", ROWS), DOUBLED)
         ROWS.to_csv(rows := self.folder / "rows.csv", index=False)
-        self.node.run("run", folder, "--from", rows, "--map", "age,net income=input", "--to", scored := self.folder / "scored.csv")
+        self.node.run(
+            "run", folder, "--from", rows, "--map", "age,net income=input", "--to", scored := self.folder / "scored.csv"
+        )
         np.testing.assert_allclose(pd.read_csv(scored).output, DOUBLED["output"])
         plain = self.project({"models/churn.pkl": MODEL})
         self.node.run("model", "compile", plain, "-o", self.folder / "churn.starling")

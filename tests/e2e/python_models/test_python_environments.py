@@ -378,7 +378,9 @@ class WorkingTrees(Case):
         self.addCleanup(own.stop)
         self.assertNotIn("imports", self.warnings_of(own.attempt("model", "push", "whole", tree)))
         own.run("model", "push", "partial", written({"model.py": WITH_RULES}))
-        self.assertIn("imports 'rules' from", " ".join(own.run("describe", "version", "partial", "v1").split()))
+        self.assertIn(
+            "rules.py, which is not in the version", " ".join(own.run("describe", "version", "partial", "v1").split())
+        )
         (tree / "src/rules.py").write_text("FACTOR = 28.125")
         own.kill()
         with mock.patch.dict(os.environ, with_modules(tree / "src")):

@@ -136,7 +136,7 @@ class Inputs(python_wrappers.WrapperTest):
             "target in the sample": (sm.OLS(MINUTES, design).fit(), design, TABLE[["km", "zone", "minutes"]], NUMBERS),
             "without data": (slim, design, None, TABLE),
             "further parameter": (sm.NegativeBinomial(counts, design).fit(disp=0), design, None, TABLE),
-            "matrix": (sm.OLS(MINUTES, matrix).fit(), matrix, None, NUMBERS),
+            "matrix": (sm.OLS(MINUTES, matrix).fit(), matrix, None, NUMBERS.set_axis(["x1", "x2"], axis=1)),
             "matrix with its constant": (sm.OLS(MINUTES, matrix).fit(), matrix, design, design),
             "formula": (formula, words, words, words[["the km", "zone"]]),
             "formula without a sample": (formula, words, None, words),

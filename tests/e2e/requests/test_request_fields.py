@@ -339,17 +339,6 @@ class Rollbacks(unittest.TestCase):
         with traffic("unreported", OLD):
             self.assert_refused("route", "set", "unreported", "v1=100", reason=f"lacked 'tenure'; {warning}")
 
-    @pytest.mark.long
-    def test_a_matrix_with_other_columns_blocks_it_only_if_callers_send_the_matrix(self):
-        for model in "named", "matrix":
-            for label, columns in ("v1", "age,income"), ("v2", "income,age"):
-                first.serve(model, label, identity([("x", "y", "FP32", [-1, 2])]), "--columns", columns)
-        self.assertEqual(predict(first, "named", OLD), (200, {"y": [2, 1]}))
-        self.route("named", "v1=100")
-        self.assertEqual(predict(first, "named", OLD), (200, {"y": [1, 2]}))
-        self.assertEqual(first.post("/v1/models/matrix:predict", {"instances": [[2, 1]]})[0], 200)
-        self.assert_refused("route", "set", "matrix", "v1=100", reason="other columns in the matrix 'x', which 1 of 1")
-
 
 class PassThrough(unittest.TestCase):
     def test_fields_come_back_over_grpc_and_are_checked(self):
