@@ -54,6 +54,18 @@ class XgboostFiles(TreeEngineTest):
         self.assertNotEqual(done.returncode, 0, done.stdout)
         return " ".join(done.stderr.split())
 
+    def test_neighbouring_large_ids_keep_their_predictions_beside_nulls(self):
+        draw, ids = np.random.default_rng(0), 10**18 + np.arange(8)
+        table = pd.DataFrame({name: pd.Categorical(draw.choice(ids, 400)) for name in ("shop", "city")})
+        model = xgboost.XGBRegressor(n_estimators=9, enable_categorical=True, n_jobs=1)
+        model.fit(table, table.shop.cat.codes * 10.0 + table.city.cat.codes)
+        rows = [{"shop": id, "city": id} for id in ids.tolist()]
+        rows[1]["shop"] = rows[4]["city"] = None
+        asked = pd.DataFrame({name: pd.Categorical([row[name] for row in rows], ids) for name in table})
+        status, _, text = self.node.post(f"/v1/models/{self.push(self.saved(model))}:predict", rows)
+        self.assertEqual(status, 200, text)
+        np.testing.assert_allclose([row["output"] for row in json.loads(text)], model.predict(asked), rtol=1e-6)
+
     @pytest.mark.long
     def test_every_objective_and_booster(self):
         for number, (settings, target) in enumerate(BOOSTERS):

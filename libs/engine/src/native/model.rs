@@ -88,6 +88,8 @@ pub(super) enum OutputContents {
 pub(super) struct Input {
     pub data_type: DataType,
     pub raw: Bytes,
+    /// The sorted positions of missing integers, for which `raw` has zeros.
+    pub missing: Vec<usize>,
 }
 
 /// The threads that a run may use, and the signal that ends it.
@@ -216,8 +218,8 @@ impl TreeScoring {
         };
         let elements = Elements::new(input.data_type, &input.raw);
         let mut raw = Vec::with_capacity(8 * elements.len());
-        for element in elements.iter() {
-            let code = codes.code(input.data_type, element);
+        for element in input.present(&elements) {
+            let code = element.map_or(Some(f64::NAN), |element| codes.code(input.data_type, element));
             if code.is_none() && self.refuses_unknown_categories {
                 return Err(refusal(&spec.name, RefusalKind::UnknownCategory));
             }
@@ -271,8 +273,17 @@ impl Input {
             return (self.data_type, Cow::Borrowed(&self.raw));
         }
         let elements = Elements::new(self.data_type, &self.raw);
-        let numbers = elements.iter().map(|element| number(self.data_type, element).unwrap_or(f64::NAN));
-        (DataType::Fp64, Cow::Owned(numbers.map(f64::to_le_bytes).collect::<Vec<_>>().into_flattened()))
+        let numbers = self.present(&elements).map(|element| number(self.data_type, element?));
+        let raw = Vec::from_iter(numbers.map(|number| number.unwrap_or(f64::NAN).to_le_bytes()));
+        (DataType::Fp64, Cow::Owned(raw.into_flattened()))
+    }
+
+    /// Each of the input's `elements`, or `None` if it is missing.
+    fn present<'a>(&self, elements: &Elements<'a>) -> impl Iterator<Item = Option<&'a [u8]>> {
+        elements
+            .iter()
+            .enumerate()
+            .map(|(at, element)| self.missing.binary_search(&at).is_err().then_some(element))
     }
 }
 

@@ -218,7 +218,7 @@ impl TreeSession {
 
                 let data_type = specs[index].data_type;
                 let bytes = rows * width(&specs[index]) * data_type.element_bytes().unwrap_or(4);
-                Input { data_type, raw: vec![0; bytes].into() }
+                Input { data_type, raw: vec![0; bytes].into(), missing: Vec::new() }
             } else {
                 self.joined_input(index)
             }
@@ -235,6 +235,13 @@ impl TreeSession {
     fn joined_input(&self, index: usize) -> Input {
         let has_floats = self.requests.first().is_some_and(|first| first.inputs[index].has_floats());
         let data_type = if has_floats { DataType::Fp64 } else { self.model.declared.inputs[index].data_type };
+        // A request with a packed column runs alone. Its integers stay exact, because they may be categories.
+        if let [alone] = &self.requests[..]
+            && let InputData::Packed(packing, raw) = &alone.inputs[index].data
+            && let Some(values) = packing.unpack_values(raw)
+        {
+            return Input { data_type, raw: values.raw.into(), missing: values.missing };
+        }
         let raw = match &self.requests[..] {
             [alone] => self.input_of(alone, index),
             several => several
@@ -244,7 +251,7 @@ impl TreeSession {
                 .concat()
                 .into(),
         };
-        Input { data_type, raw }
+        Input { data_type, raw, missing: Vec::new() }
     }
 
     fn input_of(&self, request: &CheckedRequest, index: usize) -> Bytes {
