@@ -122,6 +122,7 @@ fn start_rollout(log: &mut FakeRaftLog, number: usize) -> Result<()> {
             contract: None,
             json_outputs: Box::default(),
             column_order: Box::default(),
+            input_forms: Box::default(),
             model: model.parse()?,
             label: None,
             digest: ArtifactDigest::new([7; 32]),

@@ -69,6 +69,7 @@ impl Log {
                 contract: None,
                 json_outputs: Box::default(),
                 column_order: Box::default(),
+                input_forms: Box::default(),
                 model: MODEL.parse().unwrap(),
                 label: None,
                 digest: ArtifactDigest::new([7; 32]),

@@ -200,6 +200,7 @@ impl Node {
             contract: None,
             json_outputs: Box::default(),
             column_order: Box::default(),
+            input_forms: Box::default(),
             model: model.parse().unwrap(),
             label: None,
             digest,

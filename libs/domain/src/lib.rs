@@ -81,6 +81,9 @@ impl Command {
                 | MemberCommand::RemoveLost { .. }
                 | MemberCommand::NoteRestoredDisk { .. },
             ) => handover::HANDOVER_SINCE,
+            Self::Model(ModelCommand::RegisterVersion { input_forms, .. }) if !input_forms.is_empty() => {
+                models::INPUT_FORMS_SINCE
+            }
             Self::Model(ModelCommand::RegisterVersion { column_order, .. }) if !column_order.is_empty() => {
                 models::INHERITANCE_SINCE
             }

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use prometheus::IntCounter;
 use starling_domain::codec::FEATURE_LEVEL_SUPPORTED;
 use starling_domain::models::VersionSettings;
+use starling_domain::models::{INPUT_FORMS_SINCE, InputForms};
 use starling_domain::{FeatureLevel, Signature};
 use starling_reason::Reason;
 
@@ -341,7 +342,11 @@ impl EngineContext {
     /// For a Python model that is not enough: see [`super::batching::declared_batching`]. Then runs the golden samples
     /// of the folder. Blocking; a trial ends after 10 seconds, a sample after 30.
     pub fn inspect(&self, path: &Path, settings: &VersionSettings) -> Result<Inspection, LoadError> {
-        self.inspect_and_keep(path, settings).map(|(inspection, _)| inspection)
+        let (mut inspection, _) = self.inspect_and_keep(path, settings)?;
+        if self.lowest_level < INPUT_FORMS_SINCE {
+            inspection.input_forms = InputForms::default();
+        }
+        Ok(inspection)
     }
 
     /// Inspects a model like [`Self::inspect`], and also returns the session.

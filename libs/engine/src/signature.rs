@@ -6,7 +6,7 @@ use std::path::Path;
 use ort::session::{OverridableInitializer, Session};
 use ort::value::{Outlet, ValueType};
 use starling_domain::Signature;
-use starling_domain::models::{DeviceKind, OutputClasses, TensorSpec, VersionSettings};
+use starling_domain::models::{DeviceKind, InputForms, OutputClasses, TensorSpec, VersionSettings};
 
 use super::batching::declared_batching;
 use super::batching::row_influence::RowInfluence;
@@ -49,6 +49,7 @@ pub struct Inspection {
     pub contract: Option<String>,
     /// See [`starling_domain::Version::json_outputs`].
     pub json_outputs: Vec<String>,
+    pub input_forms: InputForms,
     /// The classes of the outputs, and also the width of each matrix that names no classes.
     pub classes: Vec<OutputClasses>,
 }
@@ -168,6 +169,7 @@ pub(crate) fn read(
             is_remote: false,
             contract: None,
             json_outputs: session.json_outputs(),
+            input_forms: InputForms { times: session.input_rules().zones, takes_sent: false },
             classes: classes_of(runtime, &session, path)?,
         },
         session,
@@ -198,6 +200,7 @@ fn inspect_declared(
         is_remote: session.remote().is_some(),
         contract: session.contract().map(str::to_owned),
         json_outputs: Vec::new(),
+        input_forms: InputForms::default(),
         classes: classes_of(runtime, session, path)?,
     })
 }

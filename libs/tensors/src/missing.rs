@@ -34,6 +34,9 @@ pub const UNREAD_TYPE: &str = "UNREAD";
 /// Parameter of a BYTES input whose elements were received as strings from a client of MLflow. If the model
 /// declares the input as binary, they are base64.
 pub const STRINGS_PARAMETER: &str = "starling_mlflow_strings";
+/// An optional input with a JSON object for each row. The object has the values that the caller has sent in another form
+/// than their inputs hold, for a model that validates its rows itself.
+pub const SENT_INPUT: &str = "starling_sent";
 pub const NULL_REFUSED: &str =
     "data has a null; a missing value is NaN in floats, and other types cannot represent one";
 

@@ -179,6 +179,7 @@ mod tests {
                 contract: None,
                 json_outputs: Box::default(),
                 column_order: Box::default(),
+                input_forms: Box::default(),
                 model: model(),
                 label: None,
                 digest: ArtifactDigest::new([1; 32]),

@@ -153,6 +153,7 @@ fn one_version_stays_for_a_field_that_newer_ones_have_dropped() {
             contract: None,
             json_outputs: Box::default(),
             column_order: Box::default(),
+            input_forms: Box::default(),
             model: "m".parse().unwrap(),
             label: None,
             digest: ArtifactDigest::new([8; 32]),

@@ -35,6 +35,7 @@ fn version(inputs: &[&str]) -> Version {
         contract: None,
         json_outputs: Vec::new(),
         column_order: Vec::new(),
+        input_forms: Default::default(),
     }
 }
 

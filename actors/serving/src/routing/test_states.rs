@@ -89,6 +89,7 @@ impl TestState {
             contract: None,
             json_outputs: Box::default(),
             column_order: Box::default(),
+            input_forms: Box::default(),
             model: model.parse().unwrap(),
             label: None,
             digest: ArtifactDigest::new([digest; 32]),

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use super::numbers::{Extended, PartReader};
 use super::{CodecError, Decode, Encode, freeze, stored_without};
 use crate::handover::Handovers;
+use crate::models::InputForms;
 use crate::models::OutputClasses;
 use crate::models::{NamedMatrix, Origin, TrafficLossRecord};
 use crate::rollouts::commands::StepHeader;
@@ -33,7 +34,7 @@ pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(21);
 /// about the cluster and its members are proposed. `decide` ignores it, because it also replays older logs.
 pub const FEATURE_LEVEL_MIN: FeatureLevel = FeatureLevel::new(20);
 /// The newest schema version of the state.
-pub(super) const STATE_NEWEST: u16 = 26;
+pub(super) const STATE_NEWEST: u16 = 27;
 
 /// For each measurement that caused a step: the limit with which it was compared, and the probability that
 /// such a verdict is wrong.
@@ -274,6 +275,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let contracts: Vec<_> = state.models.iter().flat_map(|model| contracts(model)).collect();
     let json_outputs = names_of_versions(state, |version| &version.json_outputs);
     let column_orders = names_of_versions(state, |version| &version.column_order);
+    let input_forms: Vec<_> = state.models.iter().flat_map(|model| input_forms(model)).collect();
     let handovers = &state.members.handovers;
     let stamps = Vec::from_iter(handovers.stamps());
     let losses = Vec::from_iter(handovers.losses());
@@ -312,6 +314,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (24, !guardrails.is_empty() || !contracts.is_empty(), freeze(&(&guardrails, &contracts))),
         (25, !json_outputs.is_empty(), freeze(&json_outputs)),
         (26, !column_orders.is_empty(), freeze(&column_orders)),
+        (27, !input_forms.is_empty(), freeze(&input_forms)),
     ]
 }
 
@@ -502,6 +505,11 @@ fn add_parts_since_15(state: &mut State, reader: &mut PartReader<'_>) -> Result<
             state.models.set_column_order(&model, ordinal, &columns);
         }
     }
+    if reader.version >= 27 {
+        for (model, ordinal, forms) in reader.next_of_state::<Vec<(ModelName, Ordinal, InputForms)>>()? {
+            state.models.set_input_forms(&model, ordinal, &forms);
+        }
+    }
     Ok(())
 }
 
@@ -528,6 +536,11 @@ fn names_of_versions(
         model.versions.values().map(move |version| (&model.name, version.ordinal, names(version)))
     });
     all.filter(|(_, _, names)| !names.is_empty()).collect()
+}
+
+fn input_forms(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &InputForms)> {
+    let versions = model.versions.values().filter(|version| !version.input_forms.is_empty());
+    versions.map(|version| (&model.name, version.ordinal, &version.input_forms))
 }
 
 fn contracts(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)> {

@@ -62,11 +62,15 @@ numbered! {
         0x030a SetMemory { model, ordinal, process_bytes, shared_bytes },
         0x030b SetClasses { model, ordinal, classes },
     }
-    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0301, 5), (0x0301, 6), (0x0301, 7), (0x0301, 8), (0x0306, 1), (0x0306, 2)]
+    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0301, 5), (0x0301, 6), (0x0301, 7), (0x0301, 8), (0x0301, 9), (0x0306, 1), (0x0306, 2)]
     store {
-        Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract, json_outputs, column_order } => {
+        Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract, json_outputs, column_order, input_forms } => {
             let leading = (model, label, digest, size_bytes);
             match (packages, contract) {
+                _ if !input_forms.is_empty() => {
+                    let added = (settings.max_memory_bytes, &signature.matrix, packages, contract);
+                    stored(0x0301, 9, &((leading, signature, settings, added), &json_outputs[..], &column_order[..], input_forms))
+                }
                 _ if !column_order.is_empty() => {
                     let added = (settings.max_memory_bytes, &signature.matrix, packages, contract);
                     stored(0x0301, 8, &((leading, signature, settings, added), &json_outputs[..], &column_order[..]))
@@ -92,7 +96,7 @@ numbered! {
         },
     }
     restore(reader) {
-        (0x0301, 1..=8) => {
+        (0x0301, 1..=9) => {
             let (model, label, digest, size_bytes) = reader.next()?;
             let (signature, settings) = restore_version(reader)?;
             // Version 6 stores the packages as an `Option`, version 5 as a plain value, and older ones not at all.
@@ -101,7 +105,8 @@ numbered! {
             let contract = if reader.version >= 7 { reader.next()? } else { reader.part_since(6)? };
             let json_outputs = reader.part_since::<Vec<String>>(7)?.unwrap_or_default().into();
             let column_order = reader.part_since::<Vec<String>>(8)?.unwrap_or_default().into();
-            Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract, json_outputs, column_order })
+            let input_forms = reader.part_since(9)?.unwrap_or_default();
+            Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract, json_outputs, column_order, input_forms })
         }
         (0x0306, 1..=2) => {
             let (model, replicas) = reader.next()?;

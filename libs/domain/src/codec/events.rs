@@ -68,6 +68,7 @@ numbered! {
         0x830f ContractSet { model, ordinal, contract },
         0x8310 JsonOutputsSet { model, ordinal, outputs },
         0x8311 ColumnOrderSet { model, ordinal, columns },
+        0x8312 InputFormsSet { model, ordinal, forms },
     }
     others [(0x8301, 1), (0x8301, 2), (0x8301, 3), (0x8301, 4)]
     store {

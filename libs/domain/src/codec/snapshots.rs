@@ -128,5 +128,6 @@ fn from_version_v1(frozen: VersionV1) -> Version {
         contract: None,
         json_outputs: Vec::new(),
         column_order: Vec::new(),
+        input_forms: Default::default(),
     }
 }

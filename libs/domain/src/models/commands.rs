@@ -31,6 +31,7 @@ pub enum ModelCommand {
         json_outputs: Box<[String]>,
         /// See [`super::Version::column_order`].
         column_order: Box<[String]>,
+        input_forms: Box<super::InputForms>,
     },
     /// Proposed by the leader once the live nodes that should hold the version have loaded it.
     MarkReady {
@@ -177,6 +178,11 @@ pub enum ModelEvent {
         ordinal: Ordinal,
         columns: Vec<String>,
     },
+    InputFormsSet {
+        model: ModelName,
+        ordinal: Ordinal,
+        forms: super::InputForms,
+    },
     MemorySet {
         model: ModelName,
         ordinal: Ordinal,
@@ -208,6 +214,7 @@ impl ModelEvent {
             Self::ContractSet { .. } => "ContractSet",
             Self::JsonOutputsSet { .. } => "JsonOutputsSet",
             Self::ColumnOrderSet { .. } => "ColumnOrderSet",
+            Self::InputFormsSet { .. } => "InputFormsSet",
             Self::MemorySet { .. } => "MemorySet",
             Self::ClassesSet { .. } => "ClassesSet",
         }

@@ -26,11 +26,12 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
             contract,
             json_outputs,
             column_order,
+            input_forms,
         } => {
             let events =
                 decide_register(state, model, label.as_ref(), *digest, *size_bytes, signature, settings)?;
             let events = with_contract(with_packages(events, packages.as_deref())?, contract.as_deref())?;
-            Ok(with_names(events, json_outputs, column_order))
+            Ok(with_forms(events, json_outputs, column_order, input_forms))
         }
         ModelCommand::MarkReady { model, ordinal } => decide_ready(state, model, *ordinal),
         ModelCommand::MarkFailed { model, ordinal, reason } => {
@@ -248,8 +249,13 @@ fn with_contract(mut events: Vec<Event>, contract: Option<&str>) -> Result<Vec<E
     Ok(events)
 }
 
-/// Appends `JsonOutputsSet` and `ColumnOrderSet` if the events register a new version that has such names.
-fn with_names(mut events: Vec<Event>, outputs: &[String], columns: &[String]) -> Vec<Event> {
+/// If the events register a new version, appends those for the forms of its inputs and outputs.
+fn with_forms(
+    mut events: Vec<Event>,
+    outputs: &[String],
+    columns: &[String],
+    forms: &super::InputForms,
+) -> Vec<Event> {
     let Some(Event::Model(ModelEvent::VersionRegistered { model, ordinal, .. })) = events.first() else {
         return events;
     };
@@ -260,7 +266,11 @@ fn with_names(mut events: Vec<Event>, outputs: &[String], columns: &[String]) ->
         events.push(Event::Model(event));
     }
     if !columns.is_empty() {
-        events.push(Event::Model(ModelEvent::ColumnOrderSet { model, ordinal, columns: columns.to_vec() }));
+        let event = ModelEvent::ColumnOrderSet { model: model.clone(), ordinal, columns: columns.to_vec() };
+        events.push(Event::Model(event));
+    }
+    if !forms.is_empty() {
+        events.push(Event::Model(ModelEvent::InputFormsSet { model, ordinal, forms: forms.clone() }));
     }
     events
 }

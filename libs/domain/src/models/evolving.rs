@@ -39,6 +39,7 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 contract: None,
                 json_outputs: Vec::new(),
                 column_order: Vec::new(),
+                input_forms: Default::default(),
             };
 
             state.models.deleted_names.remove(model);
@@ -89,6 +90,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         }
         ModelEvent::ColumnOrderSet { model, ordinal, columns } => {
             state.models.set_column_order(model, *ordinal, columns)
+        }
+        ModelEvent::InputFormsSet { model, ordinal, forms } => {
+            state.models.set_input_forms(model, *ordinal, forms)
         }
         ModelEvent::ContractSet { model, ordinal, contract } => {
             state.models.set_contract(model, *ordinal, contract)

@@ -5,6 +5,7 @@ mod classes;
 mod commands;
 mod deciding;
 mod evolving;
+mod input_forms;
 mod name_finder;
 mod named_matrix;
 mod origin;
@@ -22,6 +23,7 @@ pub use classes::{CLASSES_SINCE, OutputClasses, Pick};
 pub use commands::{ModelCommand, ModelEvent};
 pub(super) use deciding::decide;
 pub(super) use evolving::evolve;
+pub use input_forms::{INPUT_FORMS_SINCE, InputForms};
 pub use name_finder::NameFinder;
 pub use named_matrix::{NAMED_COLUMNS_SINCE, NamedMatrix};
 pub use origin::{FINGERPRINTS_SINCE, ORIGINS_SINCE, Origin};
@@ -88,6 +90,7 @@ pub struct Version {
     /// The columns of the matrix as callers send it, inherited from the version that was live at the push. Empty if
     /// they are those of the signature.
     pub column_order: Vec<String>,
+    pub input_forms: InputForms,
     /// The class labels of a classifier's outputs. `None` if there are none, or no node has reported them since
     /// [`CLASSES_SINCE`].
     pub classes: Option<Arc<[OutputClasses]>>,
@@ -239,6 +242,10 @@ impl Models {
 
     pub(crate) fn set_column_order(&mut self, name: &ModelName, ordinal: Ordinal, columns: &[String]) {
         self.update_version(name, ordinal, |version| version.column_order = columns.to_vec());
+    }
+
+    pub(crate) fn set_input_forms(&mut self, name: &ModelName, ordinal: Ordinal, forms: &InputForms) {
+        self.update_version(name, ordinal, |version| version.input_forms = forms.clone());
     }
 
     pub(crate) fn set_classes(&mut self, name: &ModelName, ordinal: Ordinal, classes: &[OutputClasses]) {

@@ -162,6 +162,7 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 contract: None,
                 json_outputs: Box::default(),
                 column_order: Box::default(),
+                input_forms: Box::default(),
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -177,6 +178,7 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 contract: None,
                 json_outputs: Box::default(),
                 column_order: Box::default(),
+                input_forms: Box::default(),
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -192,6 +194,7 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 contract: None,
                 json_outputs: Box::default(),
                 column_order: Box::default(),
+                input_forms: Box::default(),
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -207,6 +210,7 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 contract: None,
                 json_outputs: Box::default(),
                 column_order: Box::default(),
+                input_forms: Box::default(),
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -560,6 +564,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(crate::contracts::commands())
         .chain(crate::json_outputs::commands())
         .chain(crate::column_orders::commands())
+        .chain(crate::input_forms::commands())
         .chain(crate::classes::commands())
         .chain(handovers::commands())
         .chain(standings::commands())
@@ -583,6 +588,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(crate::contracts::events())
         .chain(crate::json_outputs::events())
         .chain(crate::column_orders::events())
+        .chain(crate::input_forms::events())
         .chain(crate::classes::events())
         .chain(handovers::events())
         .chain(standings::events())
@@ -624,6 +630,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v24-contract", crate::contracts::full_state()),
         ("state-0601-v25", crate::json_outputs::full_state()),
         ("state-0601-v26", crate::column_orders::full_state()),
+        ("state-0601-v27", crate::input_forms::full_state()),
     ]
 }
 

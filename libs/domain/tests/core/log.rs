@@ -211,6 +211,7 @@ pub fn register_with(
         contract: None,
         json_outputs: Box::default(),
         column_order: Box::default(),
+        input_forms: Box::default(),
         model: model(name),
         label: version.map(label),
         digest: ArtifactDigest::new([digest; 32]),

@@ -18,6 +18,7 @@ mod golden_resources;
 mod golden_rollouts;
 mod handovers;
 mod idle_times;
+mod input_forms;
 mod json_outputs;
 mod log;
 mod members;

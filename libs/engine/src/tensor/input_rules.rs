@@ -72,6 +72,9 @@ pub struct InputRules {
     /// Names of the inputs that take a date or a time.
     #[serde(default)]
     pub times: Vec<String>,
+    /// See [`starling_domain::models::InputForms::times`].
+    #[serde(default)]
+    pub zones: BTreeMap<String, Option<String>>,
     /// Indexes of the optional inputs that the model never reads. A request may have anything there.
     pub ignored: BTreeSet<usize>,
     /// Whether the sample of a Python model only has the right types, because none was pushed.

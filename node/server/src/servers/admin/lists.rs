@@ -358,6 +358,14 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         classes: output_classes::to_wire(&classes),
         json_outputs: version.json_outputs.clone(),
         column_order: version.column_order.clone(),
+        time_inputs: Vec::from_iter(
+            version
+                .input_forms
+                .times
+                .clone()
+                .into_iter()
+                .map(|(name, zone)| starling_proto::admin::TimeInput { name, zone }),
+        ),
         engine: running.inference.engine(model.name.as_str(), version.ordinal.get()).unwrap_or_default(),
         packages: running.inference.packages(model.name.as_str(), version.ordinal.get()),
         locked_packages: version.packages.iter().flat_map(|list| list.lines()).map(str::to_owned).collect(),

@@ -318,6 +318,10 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
             .iter()
             .map(|one| format!("classes    {}", output_classes::describe(one))),
     );
+    for input in &version.time_inputs {
+        let zone = input.zone.as_deref().unwrap_or("no zone; offsets are converted to UTC");
+        facts.push(format!("time input {} ({zone})", input.name));
+    }
     facts.extend(version.packages.iter().map(|packages| format!("packages   {packages}")));
     if !version.locked_packages.is_empty() {
         facts.push(format!("locked     {}", version.locked_packages.join(", ")));

@@ -54,9 +54,9 @@ pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
 /// The model whose versions the event names.
 pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str> {
     use ModelEvent::{
-        ClassesSet, ColumnOrderSet, ContractSet, IdleTimeSet, JsonOutputsSet, MemorySet, ModelDeleted,
-        OriginSet, PackagesSet, PlacementSet, SizeSet, VersionDeleted, VersionFailed, VersionReady,
-        VersionRegistered, VersionRetired, VersionRetried,
+        ClassesSet, ColumnOrderSet, ContractSet, IdleTimeSet, InputFormsSet, JsonOutputsSet, MemorySet,
+        ModelDeleted, OriginSet, PackagesSet, PlacementSet, SizeSet, VersionDeleted, VersionFailed,
+        VersionReady, VersionRegistered, VersionRetired, VersionRetried,
     };
 
     let model = match event {
@@ -77,6 +77,7 @@ pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str
             | ContractSet { model, .. }
             | JsonOutputsSet { model, .. }
             | ColumnOrderSet { model, .. }
+            | InputFormsSet { model, .. }
             | SizeSet { model, .. },
         )
         | Event::Route(
@@ -200,6 +201,9 @@ fn describe_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> Stri
         }
         ModelEvent::ColumnOrderSet { model, ordinal, .. } => {
             format!("{model}: {} reads a matrix in the order of the live version", label(*ordinal))
+        }
+        ModelEvent::InputFormsSet { model, ordinal, .. } => {
+            format!("{model}: {} has inputs that it converts itself, such as times", label(*ordinal))
         }
         ModelEvent::PackagesSet { model, ordinal, packages } => {
             format!("{model}: {} has a list of its packages ({})", label(*ordinal), packages.lines().count())

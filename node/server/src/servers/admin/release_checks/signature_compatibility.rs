@@ -421,6 +421,7 @@ mod tests {
             contract: None,
             json_outputs: Vec::new(),
             column_order: Vec::new(),
+            input_forms: Default::default(),
         }
     }
 

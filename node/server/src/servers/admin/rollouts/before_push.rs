@@ -107,6 +107,7 @@ fn make_ready(
                 contract,
                 json_outputs: request.json_outputs.clone().into(),
                 column_order: request.column_order.clone().into(),
+                input_forms: Box::default(),
             },
         )?;
     }

@@ -36,7 +36,7 @@ pub(crate) async fn inspect(
 ) -> Result<InspectVersionResponse, Status> {
     let (announced, mut upload) = push::receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
-    let Inspection { signature, classes, json_outputs, is_remote, .. } =
+    let Inspection { signature, classes, json_outputs, input_forms, is_remote, .. } =
         push::inspect_upload(&node, &caller, &announced, file.clone()).await?;
     let files = read_files(file).await?;
 
@@ -72,7 +72,7 @@ pub(crate) async fn inspect(
                 if is_taken_back && known.has_same_model_as(&files) {
                     response.taken_back.push(label.clone());
                 }
-                if version.signature == signature && *known == files {
+                if version.signature == signature && version.input_forms == input_forms && *known == files {
                     response.same_versions.push(label);
                 }
             }

@@ -46,6 +46,7 @@ pub(crate) fn stream(
             signature_json: serde_json::to_string(&version.signature).unwrap_or_default(),
             packages: version.packages.as_deref().map(str::to_owned),
             json_outputs: version.json_outputs.clone(),
+            input_forms_json: serde_json::to_string(&version.input_forms).unwrap_or_default(),
         };
 
         let read_error = |error: std::io::Error| {

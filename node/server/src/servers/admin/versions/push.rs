@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
 use starling_api::version_settings;
-use starling_domain::models::{INHERITANCE_SINCE, Origin, OutputClasses, VersionSettings};
+use starling_domain::models::{INHERITANCE_SINCE, InputForms, Origin, OutputClasses, VersionSettings};
 use starling_domain::{
     ArtifactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, RequestId, Signature,
     State, Version, VersionLabel, VersionRef,
@@ -109,6 +109,7 @@ pub(crate) async fn push(
         is_remote,
         contract,
         json_outputs,
+        input_forms,
         classes,
     } = inspect_upload(&node, &caller, &announced, file).await?;
 
@@ -143,7 +144,16 @@ pub(crate) async fn push(
     let contract =
         if is_remote { contract } else { inherited_contract(&state, announced.model.as_str(), &signature) };
     let column_order = announced.column_order(&state, &signature, is_remote);
-    let contents = Contents { digest, size_bytes, signature, packages, contract, json_outputs, column_order };
+    let contents = Contents {
+        digest,
+        size_bytes,
+        signature,
+        packages,
+        contract,
+        json_outputs,
+        column_order,
+        input_forms,
+    };
     let pushed = register(running, &caller, announced, contents).await?;
     let origin_notice = match origin {
         Some(origin) => store_origin(running, &caller, &pushed, origin).await,
@@ -438,13 +448,14 @@ struct Contents {
     contract: Option<String>,
     json_outputs: Vec<String>,
     column_order: Vec<String>,
+    input_forms: InputForms,
 }
 
 async fn register(
     running: &RunningNode,
     caller: &Caller,
     announced: PushMetadata,
-    Contents { digest, size_bytes, signature, packages, contract, json_outputs, column_order }: Contents,
+    Contents { digest, size_bytes, signature, packages, contract, json_outputs, column_order, input_forms }: Contents,
 ) -> Result<PushVersionResponse, Status> {
     let PushMetadata { model, label, settings, request_id, .. } = announced;
     let register = ModelCommand::RegisterVersion {
@@ -458,6 +469,7 @@ async fn register(
         contract,
         json_outputs: json_outputs.into(),
         column_order: column_order.into(),
+        input_forms: input_forms.into(),
     };
 
     let consensus = &running.consensus;
