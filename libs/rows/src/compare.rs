@@ -122,6 +122,9 @@ impl ModelPair {
                 is_ignored: ours.is_ignored && theirs.is_ignored,
                 absent_as: if ours.absent_as == theirs.absent_as {
                     ours.absent_as.clone()
+                } else if ours.optional && theirs.optional {
+                    // Without a column, each model uses its own default.
+                    None
                 } else {
                     // The models substitute different values for an omitted key, but get the same tensor. So a number
                     // may not be omitted. A string stays missing, which most models treat like an omitted one.

@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::bytes_elements;
+use crate::{DataType, Scalar, TensorBuilder, bytes_elements, coercion};
 
 /// The element that represents a missing string on its way to the model. It is not UTF-8, so no string equals
 /// it.
@@ -49,6 +49,11 @@ pub enum Substitute {
     MissingText,
     /// The model has learned a meaning for a missing text, and none for this one.
     Text(String),
+    /// The default of a field for which a null means something else. It is written as a cell of a text file.
+    Default {
+        data_type: DataType,
+        text: String,
+    },
     /// No value is equivalent, so each row needs the key.
     Nothing,
 }
@@ -59,10 +64,17 @@ impl Substitute {
         match self {
             Self::Zero => Some("0"),
             Self::MissingNumber | Self::MissingText => None,
-            Self::Text(text) => Some(text),
+            Self::Text(text) | Self::Default { text, .. } => Some(text),
             // This is not a number, so its row is refused.
             Self::Nothing => Some("(left out)"),
         }
+    }
+
+    /// As the raw contents of one element. `None` for a missing value, or if the type cannot hold it.
+    pub fn element(&self, data_type: DataType) -> Option<Vec<u8>> {
+        let mut builder = TensorBuilder::new(data_type, coercion::VALUES, 1);
+        builder.push(Scalar::Text(self.cell()?)).ok()?;
+        Some(builder.raw)
     }
 }
 

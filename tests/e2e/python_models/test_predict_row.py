@@ -11,6 +11,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+import pyarrow.parquet
 import pytest
 import warm_python
 from fastapi import FastAPI
@@ -133,6 +134,13 @@ def message_of(done):
     return " ".join(done.stderr.split())
 
 
+def service_of(name, code):
+    unittest.enterModuleContext(mock.patch.dict(sys.modules, {name: (module := types.ModuleType(name))}))
+    exec(code, vars(module))  # noqa: S102
+    (app := FastAPI()).post("/")(module.predict_row)
+    return TestClient(app)
+
+
 def setUpModule():
     global folder, node, service, pushed
     folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-rows-")))
@@ -141,11 +149,7 @@ def setUpModule():
     node = Node("--job-places", folder)
     unittest.addModuleCleanup(node.stop)
     pushed = message_of(node.attempt("model", "push", "loans", model("loans", LOANS)))
-
-    unittest.enterModuleContext(mock.patch.dict(sys.modules, loans=(module := types.ModuleType("loans"))))
-    exec(LOANS, vars(module))  # noqa: S102
-    (app := FastAPI()).post("/")(module.predict_row)
-    service = TestClient(app)
+    service = service_of("loans", LOANS)
 
 
 class LikeFastApi(unittest.TestCase):
@@ -385,6 +389,45 @@ sample = {"n": 1}
             self.assertIn(reason, answer["error"])
 
 
+class Nulls(unittest.TestCase):
+    CODE = """
+from pydantic import BaseModel
+class Order(BaseModel):
+    amount: float
+    limit: float | None = 1000
+    shop: int | None = 7
+    plan: str | None = "free"
+    gift: bool | None = True
+sample = {"amount": 10.0}
+def predict_row(order: Order):
+    return {"got": repr([order.amount, order.limit and float(order.limit), order.shop, order.plan, order.gift])}
+"""
+    GIVEN = {"limit": 5.5, "shop": 2**60 + 1, "plan": "pro", "gift": False}  # noqa: RUF012
+    ROWS = ({"amount": 1.5}, {"amount": 2.5} | GIVEN, {"amount": 3.5} | dict.fromkeys(GIVEN))
+
+    @classmethod
+    def setUpClass(cls):
+        node.run("model", "push", "nulls", model("nulls", cls.CODE))
+        client = service_of("nulls", cls.CODE)
+        cls.expected = [client.post("/", json=row).json() for row in cls.ROWS]
+
+    def scored(self, file):
+        lines = node.run("run", "nulls", "--trust-code", "--from", file, "--to", "-", "--format", "ndjson")
+        return [{"got": json.loads(line)["got"]} for line in lines.splitlines()]
+
+    def test_a_null_is_not_a_field_that_was_left_out(self):
+        self.assertEqual([predict("nulls", row)[1] for row in self.ROWS], self.expected)
+        self.assertEqual(predict("nulls", self.ROWS), (200, self.expected))
+
+    @pytest.mark.long
+    def test_tables_tell_them_apart_too(self):
+        (folder / "orders.jsonl").write_text("\n".join(map(json.dumps, self.ROWS)))
+        self.assertEqual(self.scored(folder / "orders.jsonl"), self.expected)
+        for rows, expected in (self.ROWS[:1], self.expected[:1]), (self.ROWS[1:], self.expected[1:]):
+            pyarrow.parquet.write_table(pyarrow.Table.from_pylist(list(rows)), folder / "orders.parquet")
+            self.assertEqual(self.scored(folder / "orders.parquet"), expected)
+
+
 class Features(unittest.TestCase):
     def test_dropping_an_object_keeps_its_fields_out_of_the_log(self):
         node.run("model", "push", "private", folder / "loans", "--map-output", "risk=riskScore")
@@ -433,17 +476,9 @@ class Pushes(unittest.TestCase):
             node.attempt("model", "push", "tried", model(f"tried{len(list(folder.iterdir()))}", code), *flags)
         )
 
-    def details(self, name, code):
-        self.assertNotIn("warning", message_of(node.attempt("model", "push", name, model(name, code))))
-        return node.details(name)
-
-    def test_the_details_name_nested_inputs_and_nulls_that_differ(self):
+    def test_the_details_name_nested_inputs(self):
         self.assertNotIn("warning", pushed)
         self.assertIn("'address.zip'; 'address.floor'", node.details("loans"))
-        self.assertNotIn("FastAPI", node.details("loans"))
-        code = f"{self.HEAD}class Row(pydantic.BaseModel):\n    a: int | None = 3\nsample = Row(a=1)\n"
-        details = self.details("hiding", code + "def predict_row(row: Row): return 1.0\n")
-        self.assertIn("where FastAPI would give None, in 'a'", details)
 
     @pytest.mark.long
     def test_what_no_input_can_hold_is_refused_by_name(self):

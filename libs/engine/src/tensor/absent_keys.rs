@@ -9,6 +9,7 @@ use starling_proto::inference::ModelInferRequest;
 use starling_tensors::bytes_elements;
 use starling_tensors::missing::{ABSENT_PARAMETER, MISSING_PARAMETER, Substitute};
 
+use super::gaps::packing_of;
 use super::input_rules::{missing_parameter, missing_positions};
 use crate::{InferError, message_tensors};
 
@@ -60,6 +61,9 @@ pub(super) fn fill(substitutes: &Substitutes, request: &mut ModelInferRequest) -
             Substitute::MissingNumber => (DataType::Fp64, f64::NAN.to_le_bytes().to_vec()),
             Substitute::MissingText => (DataType::Bytes, bytes_elements::single("")),
             Substitute::Text(text) => (DataType::Bytes, bytes_elements::single(text)),
+            Substitute::Default { data_type, .. } => {
+                (*data_type, substitute.element(*data_type).unwrap_or_default())
+            }
             Substitute::Nothing => continue,
         };
         message_tensors::push_input(request, name, data_type, vec![rows as i64], element.repeat(rows).into());
@@ -91,25 +95,35 @@ fn fill_input(
     let sent = message_tensors::input(request, index);
     let Some((data_type, raw)) = sent.data_type().zip(sent.raw) else { return Some(()) };
 
-    let filled = match substitute {
-        Substitute::MissingNumber | Substitute::MissingText => return Some(()),
-        Substitute::Nothing => return None,
-        Substitute::Zero => {
+    let packing = packing_of(&request.inputs[index]);
+    let with_element = |element: &[u8]| {
+        let chosen = |(at, own)| if positions.contains(&at) { element } else { own };
+        bytes_elements::join(bytes_elements::slices(&raw).enumerate().map(chosen)).0.to_vec()
+    };
+
+    let filled = match (substitute, packing, data_type.element_bytes()) {
+        (Substitute::MissingNumber | Substitute::MissingText, ..) => return Some(()),
+        (Substitute::Zero | Substitute::Default { .. }, Some(packing), _) => {
+            with_element(&substitute.element(packing.data_type)?)
+        }
+        (Substitute::Zero | Substitute::Default { .. }, None, Some(size)) => {
+            let own = substitute.element(data_type)?;
             let mut filled = raw.to_vec();
-            let elements = filled.chunks_exact_mut(data_type.element_bytes()?).enumerate();
-            elements.filter(|(at, _)| positions.contains(at)).for_each(|(_, element)| element.fill(0));
+            let elements = filled.chunks_exact_mut(size).enumerate();
+            elements
+                .filter(|(at, _)| positions.contains(at))
+                .for_each(|(_, element)| element.copy_from_slice(&own));
             filled
         }
-        Substitute::Text(text) if data_type == DataType::Bytes => {
+        (Substitute::Text(text) | Substitute::Default { text, .. }, None, None) => {
             // Only explicit nulls stay marked as missing.
             let parameters = &mut request.inputs[index].parameters;
             let gaps = parameters.remove(MISSING_PARAMETER).and_then(|gaps| missing_positions(&gaps));
             let nulls = Vec::from_iter(gaps.unwrap_or_default().difference(positions).copied());
             parameters.extend((!nulls.is_empty()).then(|| missing_parameter(&nulls)));
-            let chosen = |(at, own)| if positions.contains(&at) { text.as_bytes() } else { own };
-            bytes_elements::join(bytes_elements::slices(&raw).enumerate().map(chosen)).0.to_vec()
+            with_element(text.as_bytes())
         }
-        Substitute::Text(_) => return None,
+        _ => return None,
     };
     message_tensors::replace_input(request, index, data_type, filled);
 

@@ -53,7 +53,7 @@ impl Mapping {
     /// Describes which columns feed each input.
     pub fn describe(&self, inputs: &[ColumnSpec]) -> String {
         let describe_feed = |(input, feed): (&ColumnSpec, &InputColumns)| match feed {
-            InputColumns::Default if input.absent_as.is_some() => format!("{} from no column", input.name),
+            InputColumns::Default if !input.optional => format!("{} from no column", input.name),
             InputColumns::Default => format!("{} from its default", input.name),
             _ => format!("{} from {}", input.name, listed(feed.columns().iter().map(String::as_str))),
         };
@@ -76,8 +76,7 @@ impl Mapping {
     /// Warns of inputs that have no column, if the model takes records (dictionaries) whose keys may be absent.
     pub fn warning(&self, inputs: &[ColumnSpec]) -> Option<String> {
         let fed = inputs.iter().zip(&self.feeds);
-        let lacking =
-            fed.filter(|(input, feed)| input.absent_as.is_some() && **feed == InputColumns::Default);
+        let lacking = fed.filter(|(input, feed)| !input.optional && **feed == InputColumns::Default);
         let names = listed(lacking.map(|(input, _)| input.name.as_str()));
         (!names.is_empty()).then(|| format!("no column is called {names}, so every row leaves that key out"))
     }

@@ -26,6 +26,7 @@ use starling_rows::inference_log::parameters::WithParameters;
 use starling_rows::model::{ColumnSpec, Element, MatrixColumns, RowModel, RunFailure, Tensor};
 use starling_serving::explanations::to_wire;
 use starling_tensors::missing::MISSING_TEXT;
+use starling_tensors::missing::Substitute;
 use tempfile::TempDir;
 
 use super::{remote_calls, table_request};
@@ -357,7 +358,7 @@ fn with_input_rules(declared: ColumnSpec, model: &LocalModel, native: &Signature
     let known = model.input_rules().categories.iter().find(|(index, _)| is_this_input(index));
     let absent_as = model.input_rules().absent_as.get(&declared.name).cloned();
     ColumnSpec {
-        optional: declared.optional && absent_as.is_none(),
+        optional: declared.optional && matches!(absent_as, None | Some(Substitute::Default { .. })),
         absent_as,
         takes_gaps: model.takes_gaps(),
         is_ignored: model.input_rules().ignored.iter().any(is_this_input),

@@ -1,6 +1,6 @@
 """Finds the inputs of a `predict_row` in its pydantic model or its sample, and converts tensors to rows."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -30,8 +30,8 @@ class Field:
     fields: Sequence["Field"] = ()
     has_default: bool = False
     is_nullable: bool = True
-    # Whether a null gives a default other than None, although the field could be None.
-    hides_null: bool = False
+    # The default, if it is a single value other than None and the field can also be None.
+    other_default: Any = None
     # The value of each row of the sample.
     sample: Sequence[Any] = ()
     # Whether it is a `Decimal`, whose input is a string, so that all digits arrive.
@@ -125,9 +125,9 @@ class Schema:
         for key, described in properties.items():
             has_default = bool(self.root) and key not in schema.get("required", ())
             is_nullable = not self.root or {"type": "null"} in described.get("anyOf", ())
-            hides_null = has_default and is_nullable and described.get("default", ...) is not None
+            default = described.get("default") if is_nullable else None
             values = [(row or {}).get(key) for row in rows]
-            field = Field(key, ".".join([*path, key]), None, (), has_default, is_nullable, hides_null, values)
+            field = Field(key, ".".join([*path, key]), None, (), has_default, is_nullable, default, values)
             found.append(self.completed(field, self.resolved(described), (*path, key), optional or has_default))
         return found
 
@@ -176,7 +176,9 @@ class Schema:
 class Rows(Table):
     """The form of a model that takes one row. It gets a list with a dict for each row."""
 
-    def __init__(self, schema: dict[str, Any], sample: list[dict[str, Any]]) -> None:
+    def __init__(self, schema: dict[str, Any], sample: list[dict[str, Any]], filled: Collection[str] = ()) -> None:
+        """`filled` names the inputs that get their default from the node, so that a missing value is a null."""
+        self.filled = filled
         reader = Schema(schema)
         self.fields = reader.fields(reader.resolved(schema), sample, (), optional=False)
         self.inputs = [field for field in all_fields(self.fields) if field.column]
@@ -198,15 +200,15 @@ class Rows(Table):
             raise NotServable("`sample` has no values; give at least one field")
         return pandas.DataFrame(columns)
 
-    def correction(self) -> None:
-        return None
+    def correction(self) -> str | None:
+        return next((f"a null in '{name}' now gives None" for name in self.filled), None)
 
     def build(self, parts: Sequence[Any]) -> list[dict[str, Any]]:
         pairs = zip(self.columns, parts, strict=True)
         values = {str(column.label): values_of(column, part) for column, part in pairs if part is not None}
         if not values:
             raise WrongInput("the request has no field")
-        return [object_of(self.fields, dict(zip(values, row))) for row in zip(*values.values())]
+        return [object_of(self.fields, dict(zip(values, row)), self.filled) for row in zip(*values.values())]
 
     def build_from_block(self, block: Any) -> list[dict[str, Any]]:
         return self.build(list(block))
@@ -238,16 +240,16 @@ def value_of(column: Column, cell: Any) -> Any:
     return cell
 
 
-def object_of(fields: Sequence[Field], values: dict[str, Any]) -> dict[str, Any]:
-    """Leaves out a field without a value if it has a default."""
+def object_of(fields: Sequence[Field], values: dict[str, Any], filled: Collection[str]) -> dict[str, Any]:
+    """Leaves out a field without a value if it has a default, unless it is `filled`."""
     row = {}
     for field in fields:
         if field.column:
             value = values.get(field.name)
-            is_given = value is not None
+            is_given = value is not None or field.name in filled
         else:
             is_given = any(values.get(inner.name) is not None for inner in all_fields(field.fields))
-            value = object_of(field.fields, values) if is_given or not field.is_nullable else None
+            value = object_of(field.fields, values, ()) if is_given or not field.is_nullable else None
         if is_given or not field.has_default:
             row[field.key] = value
     return row

@@ -14,7 +14,8 @@ from .. import event_loop, versions
 from ..errors import Declined, NotServable
 from ..loaded import Loaded, Version
 from ..serving.json_values import plain
-from .row_fields import Rows, all_fields, schema_of
+from .row_fields import Rows, schema_of
+from .row_models import substitutes
 from .row_results import adapter_of, as_annotated, encoded, problem_in, with_output_types
 
 # FastAPI reads an argument with such a default from the query.
@@ -25,7 +26,10 @@ def over_rows(loaded: Loaded, function: Callable[..., Any], version: Version) ->
     """`loaded.predict` calls `function` with one row and the parameters. The result takes all rows of a run."""
     row_class = row_class_of(function)
     check_further_arguments(function, version)
-    form = Rows(schema_of(row_class) if row_class else {}, sample_rows(loaded.samples))
+    schema, rows = schema_of(row_class) if row_class else {}, sample_rows(loaded.samples)
+    filled = list(substitutes(row_class, Rows(schema, rows).fields, rows[0])) if row_class else []
+    defaults = {field.key: field.other_default for field, _ in filled}
+    form = Rows(schema, [defaults | row for row in rows], defaults)
     note_fields(form)
     is_async = event_loop.is_async(function)
     adapter = result_adapter_of(function)
@@ -52,7 +56,7 @@ def over_rows(loaded: Loaded, function: Callable[..., Any], version: Version) ->
             raise
 
     served = replace(loaded, samples=[form.sample()], predict=predict, form=form, keeps_json_types=True)
-    served = replace(served, export_obstacle="it has `predict_row`")
+    served = replace(served, export_obstacle="it has `predict_row`", absent_as={one.name: value for one, value in filled})
     return with_output_types(served, adapter) if adapter else served
 
 
@@ -121,8 +125,6 @@ def note_fields(form: Rows) -> None:
             f"Nested fields are inputs with dotted names: {versions.some_of(nested)}. Requests may nest them, but "
             "streams and tables need those names."
         )
-    if hiding := [repr(field.name) for field in all_fields(form.fields) if field.hides_null]:
-        versions.detail(f"A null gives the default, where FastAPI would give None, in {versions.some_of(hiding)}.")
     if decimals := [repr(field.name) for field in form.inputs if field.is_decimal]:
         versions.detail(
             f"Decimals are string inputs, which keep all digits: {versions.some_of(decimals)}. "

@@ -46,7 +46,7 @@ pub(super) async fn dry_run(source: Source, scorer: RowScorer, threads: usize) -
     let inputs = scorer.model.inputs().iter().zip(&scorer.mapping.feeds);
     let rows = inputs.map(|(input, feed)| {
         let from = match feed {
-            InputColumns::Default if input.absent_as.is_some() => "no column".to_owned(),
+            InputColumns::Default if !input.optional => "no column".to_owned(),
             InputColumns::Default => "its default".to_owned(),
             _ => feed.columns().join(", "),
         };
