@@ -8,7 +8,7 @@ import unittest
 from node import BINARY, ROOT
 
 REFERENCE = ROOT / "docs/reference"
-# The names of a Python package, a table, a view, two columns and an option of protobuf.
+# The names of a Python package, a table, a view, two columns, an input and an option of protobuf.
 NO_PARAMETERS = {
     "starling_runner",
     "starling_runs",
@@ -16,6 +16,7 @@ NO_PARAMETERS = {
     "starling_parameters",
     "starling_replayed_row",
     "starling_default",
+    "starling_sent",
 }
 
 

@@ -17,6 +17,7 @@ use starling_domain::models::VersionSettings;
 use starling_domain::models::{INPUT_FORMS_SINCE, InputForms};
 use starling_domain::{FeatureLevel, Signature};
 use starling_reason::Reason;
+use starling_tensors::missing::SENT_INPUT;
 
 use super::bundle::{BundleError, ModelKind};
 use super::devices::Device;
@@ -343,6 +344,8 @@ impl EngineContext {
     /// of the folder. Blocking; a trial ends after 10 seconds, a sample after 30.
     pub fn inspect(&self, path: &Path, settings: &VersionSettings) -> Result<Inspection, LoadError> {
         let (mut inspection, _) = self.inspect_and_keep(path, settings)?;
+        let sent = inspection.signature.inputs.pop_if(|input| input.name == SENT_INPUT && input.optional);
+        inspection.input_forms.takes_sent = sent.is_some();
         if self.lowest_level < INPUT_FORMS_SINCE {
             inspection.input_forms = InputForms::default();
         }

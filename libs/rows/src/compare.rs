@@ -11,7 +11,7 @@ use starling_tensors::names::letters;
 
 use crate::RowsError;
 use crate::inference_log::parameters::PARAMETERS_INPUT;
-use starling_tensors::missing::Substitute;
+use starling_tensors::missing::{SENT_INPUT, Substitute};
 
 use crate::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
 use crate::scoring::RowReceiver;
@@ -50,7 +50,9 @@ impl ModelPair {
     pub fn new(one: Model, other: Model) -> Result<Self, RowsError> {
         let ours = by_name(&one);
         let theirs = by_name(&other);
-        let takes_all = ours.keys().all(|name| *name == PARAMETERS_INPUT || theirs.contains_key(name));
+        let takes_all = ours
+            .keys()
+            .all(|name| [PARAMETERS_INPUT, SENT_INPUT].contains(name) || theirs.contains_key(name));
         if !takes_all || !theirs.iter().all(|(name, input)| input.optional || ours.contains_key(name)) {
             return Err(different_inputs(&one, &other));
         }

@@ -25,9 +25,9 @@ pub const NULL_PARAMETER: &str = "starling_null";
 /// Parameter of an integer input that is sent as FP64 because a row of plain JSON had a fraction. Its value is the
 /// number of that row. Only a model that takes a table (a data frame) accepts the input.
 pub const FRACTION_PARAMETER: &str = "starling_fraction";
-/// Parameter of an optional input whose values do not convert to its type. It holds the error. The serving
-/// version raises it, unless it ignores the input. Such an input has no contents, and the type
-/// [`UNREAD_TYPE`].
+/// Parameter of an input whose values do not convert to its type. It holds the error. The serving version raises it,
+/// unless it ignores the input, or gets these values in [`SENT_INPUT`]. Without that, such an input is optional, and
+/// has no contents and the type [`UNREAD_TYPE`].
 pub const UNREAD_PARAMETER: &str = "starling_unread";
 /// Not a type of the protocol, so that a node of an earlier release refuses the input too.
 pub const UNREAD_TYPE: &str = "UNREAD";

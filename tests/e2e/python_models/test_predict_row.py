@@ -85,7 +85,8 @@ OPTIONAL = {
     "address": [{"zip": "01067"}, {"zip": "10115", "floor": 3}, None],
 }
 INVALID = {
-    "age": [17, 30.5, None],
+    "age": [17, 30.5, None, "old"],
+    "account": ["none of them", {"a": 1}],
     "net income": [0],
     "plan": ["gold"],
     "since": ["soon"],
@@ -175,8 +176,8 @@ class LikeFastApi(unittest.TestCase):
             {"error": "field 'age': Input should be greater than or equal to 18"},
         )
 
-    def test_a_missing_unknown_or_unreadable_field_gets_400(self):
-        for row in ({"age": 30}, ROW | {"colour": "red"}, ROW | {"age": "old"}, ROW | {"account": "none of them"}, {}):
+    def test_a_missing_or_unknown_field_gets_400(self):
+        for row in ({"age": 30}, ROW | {"colour": "red"}, {}):
             self.assertEqual(predict("loans", row)[0], 400, row)
 
     def test_only_an_http_exception_with_4xx_declines(self):
@@ -184,7 +185,7 @@ class LikeFastApi(unittest.TestCase):
         self.assertEqual(predict("loans", ROW | {"age": 97}), (400, {"error": '{"retry": false}'}))
         self.assertEqual(predict("loans", ROW | {"age": 98})[0], 500)
 
-    def test_a_null_gives_the_default(self):
+    def test_a_null_gives_the_default_of_a_field_that_cannot_be_none(self):
         self.assertEqual(predict("loans", ROW | {"name": None, "tags": None}), predict("loans", ROW))
 
     @pytest.mark.long
@@ -517,7 +518,7 @@ class Pushes(unittest.TestCase):
         self.assertIn("Requests cannot set 'limit' of `predict_row`", node.details("plain"))
 
     @pytest.mark.long
-    def test_a_decimal_arrives_with_all_of_its_digits_or_is_refused(self):
+    def test_a_decimal_arrives_with_all_of_its_digits(self):
         code = f"""{self.HEAD}class Row(pydantic.BaseModel):
     amount: decimal.Decimal = pydantic.Field(gt=0)
     fees: list[decimal.Decimal] = []
@@ -526,13 +527,10 @@ sample = {{"amount": 1.5, "fees": [decimal.Decimal("0.1")], "tag": "a"}}
 def predict_row(row: Row): return {{"sum": str(sum(row.fees, row.amount))}}
 """
         node.run("model", "push", "decimal", model("decimal", code))
-        message = node.details("decimal")
-        self.assertIn("keep all digits: 'amount'; 'fees'.", message)
-        self.assertIn("that the sample has: 'tag'.", message)
         for amount in ("1.10", "12345678901234567.89", 20):
             self.assertEqual(predict("decimal", {"amount": amount}), (200, {"sum": str(amount)}))
         self.assertEqual(predict("decimal", {"amount": 1, "fees": ["0.10"]}), (200, {"sum": "1.10"}))
-        self.assertEqual(predict("decimal", {"amount": 1.1})[0], 400)
+        self.assertEqual(predict("decimal", {"amount": 1.1, "fees": [0.2]}), (200, {"sum": "1.3"}))
 
     @pytest.mark.long
     def test_a_root_model_is_refused(self):

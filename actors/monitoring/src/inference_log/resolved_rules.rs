@@ -5,9 +5,11 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
+use starling_domain::models::InputForms;
 use starling_domain::models::{DataType, NamedMatrix, Signature, TensorSpec};
 use starling_serving::inference_log::CaptureRules;
 use starling_serving::routing::routing_table::RoutedVersion;
+use starling_tensors::missing::SENT_INPUT;
 
 use super::names::{self, NameSet};
 
@@ -69,7 +71,11 @@ impl ResolvedRules {
             };
             specs.iter().map(|spec| (spec.name.clone(), format_of(spec))).collect()
         };
-        let inputs = formats_of(&signature.inputs);
+        let mut inputs = formats_of(&signature.inputs);
+        if let Some(sent) = inputs.get_mut(SENT_INPUT) {
+            // It repeats the values of other inputs.
+            sent.is_dropped = rules.hides_values();
+        }
         let outputs = formats_of(&signature.outputs);
         let dropped = NameSet::new(&drop);
         let hashed = NameSet::new(&hash);
@@ -115,7 +121,10 @@ impl RulesCache {
             let [drop, hash] =
                 [&rules.drop, &rules.hash].map(|declared| names::with_bound_inputs(declared, &routed.schema));
             let extended = CaptureRules { drop, hash, ..CaptureRules::clone(rules) };
-            let resolved = ResolvedRules::new(&extended, &routed.version.signature, &routed.schema.matrices);
+            // Another version may take what was sent, in a replay.
+            let forms = InputForms { takes_sent: routed.schema.takes_sent, ..InputForms::default() };
+            let signature = forms.complete(&routed.version.signature);
+            let resolved = ResolvedRules::new(&extended, &signature, &routed.schema.matrices);
             (Arc::downgrade(rules), Arc::downgrade(routed), resolved)
         };
         let (_, _, resolved) = self.0.entry(key).or_insert_with(resolve);

@@ -73,7 +73,7 @@ async fn request(
     Ok(LoadRequest {
         key: order.key,
         file: path,
-        signature: Arc::new(version.signature.clone()),
+        signature: Arc::new(version.input_forms.complete(&version.signature).into_owned()),
         settings: if is_remote {
             with_node_defaults(version.settings, REMOTE_RUN_TIME_MAX)
         } else {

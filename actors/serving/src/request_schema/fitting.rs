@@ -12,6 +12,7 @@ use starling_engine::message_tensors::{cast_input, retain_inputs};
 use starling_engine::{InferError, named_columns};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferInputTensor;
+use starling_tensors::missing::SENT_INPUT;
 
 use super::RequestSchema;
 
@@ -93,6 +94,10 @@ impl RequestSchema {
     /// Removes the fields that the model knows and this version does not. A name that the model
     /// does not know stays, so that the version refuses it.
     pub(crate) fn fit(&self, request: &mut ModelInferRequest, version: &Version) -> Result<(), InferError> {
+        let takes_sent = version.input_forms.takes_sent && !self.has_lookups;
+        if !takes_sent && request.inputs.iter().any(|input| input.name == SENT_INPUT) {
+            retain_inputs(request, |name| name != SENT_INPUT);
+        }
         if self.is_plain() {
             self.read_matrix(request, version)?;
             self.convert_numbers(request, version);

@@ -24,6 +24,7 @@ use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
 use starling_domain::{Model, Ordinal, Phase, Signature, State, Version};
 use starling_engine::remote::Envelope;
 use starling_engine::remote::contract::Contract;
+use starling_tensors::missing::SENT_INPUT;
 use starling_tensors::names::NameIndex;
 
 use self::bindings::BoundLookup;
@@ -106,6 +107,8 @@ pub struct RequestSchema {
     /// Whether the main version takes any number of rows.
     pub batchable: bool,
     pub main: MainInputs,
+    /// Whether requests get [`SENT_INPUT`]. With lookups they never do, because it could replace a looked-up value.
+    pub takes_sent: bool,
     /// Set only in a node's own schema, not in one from the admin API.
     pub ranking: Option<RankRules>,
     /// Whether a remote service may answer, so that a request keeps its original JSON body next to its tensors.
@@ -165,6 +168,10 @@ impl RequestSchema {
     pub fn from_signature(signature: &Signature) -> Self {
         let mut schema = Self { matrices: signature.matrix.iter().cloned().collect(), ..Self::default() };
         for input in &signature.by_column().inputs {
+            if input.name == SENT_INPUT {
+                schema.takes_sent = true;
+                continue;
+            }
             let field = schema.field_or_new(&input.name);
             field.data_type = Some(input.data_type);
             field.shape = input.shape.clone();
@@ -298,6 +305,8 @@ impl RequestSchema {
         schema.main = MainInputs::new(main, &schema, others, &declared);
         schema.declare(declared);
         schema.build_indexes();
+        schema.takes_sent = !schema.has_lookups
+            && versions.iter().any(|(role, version)| *role > Role::Idle && version.input_forms.takes_sent);
         if schema.versions_differ {
             schema.join_spellings(versions);
         }

@@ -22,6 +22,7 @@ impl RequestSchema {
             matrices: self.matrices.iter().map(matrix).collect(),
             outputs: self.outputs.iter().map(spec_to_wire).collect(),
             batchable: self.batchable,
+            takes_sent: self.takes_sent,
             ordinal: self.ordinal.get(),
             main: Some(Main {
                 field_count: self.main.field_count as u64,
@@ -57,6 +58,7 @@ impl RequestSchema {
             ordinal: Ordinal::new(wire.ordinal),
             outputs: wire.outputs.into_iter().filter_map(spec_from_wire).collect(),
             batchable: wire.batchable,
+            takes_sent: wire.takes_sent,
             ..Self::default()
         };
         schema.build_indexes();

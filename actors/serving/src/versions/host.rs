@@ -448,7 +448,7 @@ impl VersionHost {
     ) -> EngineContext {
         let runtime = self.runtime.for_version(key.clone(), self.metrics.texts_cut(key));
         runtime
-            .with_registered(Arc::new(version.signature.clone()))
+            .with_registered(Arc::new(version.input_forms.complete(&version.signature).into_owned()))
             .with_packages(version.packages.as_deref(), !may_fall_back)
     }
 

@@ -183,6 +183,8 @@ fn join(
     let refuse = InferError::InvalidArgument;
     let inputs = by_name(request)?;
     require_one_form(&inputs, matrix)?;
+    let has_parameters = request.inputs.iter().filter(|input| !input.parameters.is_empty());
+    crate::tensor::input_rules::require_read(has_parameters.filter(|input| matrix.has_column(&input.name)))?;
 
     let mut columns = Vec::with_capacity(matrix.columns.len());
     let mut row_count = None;

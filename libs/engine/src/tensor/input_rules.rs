@@ -17,7 +17,7 @@ use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_tensors::categories::{CELLS_PARAMETER, Cells, KnownCategories, OF_WORKBOOK};
 use starling_tensors::elements::number;
 use starling_tensors::missing::{
-    self, MISSING_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER, UNREAD_PARAMETER,
+    self, MISSING_PARAMETER, NULL_PARAMETER, SENT_INPUT, STRINGS_PARAMETER, UNREAD_PARAMETER, UNREAD_TYPE,
 };
 use starling_tensors::{bytes_elements, cast};
 
@@ -107,11 +107,11 @@ impl InputRules {
             absent_keys::fill(&self.absent_as, &mut request)?;
         }
         self.remove_ignored(signature, &mut request);
-        if let Some(error) =
-            request.inputs.iter().find_map(|it| it.parameters.get(UNREAD_PARAMETER)?.as_text())
-        {
-            return Err(InferError::InvalidArgument(crate::error::bounded(error.to_owned())));
-        }
+        // A model that gets the values as they were sent decides itself whether it can read them.
+        let has_originals = || request.inputs.iter().any(|input| input.name == SENT_INPUT);
+        require_read(request.inputs.iter().filter(|input| {
+            !input.parameters.is_empty() && (input.datatype == UNREAD_TYPE || !has_originals())
+        }))?;
 
         if let Some(rows) = self.rows_to_repeat(signature, &request) {
             repeat_single_rows(&mut request, rows, |_any_input| true)?;
@@ -379,6 +379,12 @@ pub fn parameter_of(value: Value) -> InferParameter {
         nested => ParameterChoice::StringParam(nested.to_string()),
     };
     choice.into()
+}
+
+/// Returns the error of the first input whose values did not convert to its type.
+pub fn require_read<'a>(inputs: impl IntoIterator<Item = &'a InferInputTensor>) -> Result<(), InferError> {
+    let error = inputs.into_iter().find_map(|input| input.parameters.get(UNREAD_PARAMETER)?.as_text());
+    error.map_or(Ok(()), |error| Err(InferError::InvalidArgument(crate::error::bounded(error.to_owned()))))
 }
 
 /// The JSON object with the request's parameters. It is stored as one more input, after the model's own `inputs`.

@@ -5,7 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use datafusion::arrow::datatypes::{DataType, FieldRef};
 use starling_reason::Reason;
-use starling_tensors::missing::Substitute;
+use starling_tensors::missing::{SENT_INPUT, Substitute};
 use starling_tensors::names::NameIndex;
 
 use super::TableOrder;
@@ -61,7 +61,8 @@ impl Mapping {
             InputColumns::Column(column) => *column == input.name,
             InputColumns::Columns(_) | InputColumns::Default => false,
         };
-        let read = inputs.iter().zip(&self.feeds).filter(|(input, _)| !input.is_ignored);
+        let read =
+            inputs.iter().zip(&self.feeds).filter(|(input, _)| !input.is_ignored && input.name != SENT_INPUT);
         let (same, others): (Vec<_>, Vec<_>) = read.partition(has_own_column);
         let same = match same.as_slice() {
             [] => None,

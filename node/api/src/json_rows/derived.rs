@@ -12,6 +12,7 @@ use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use starling_tensors::json_column::JsonColumn;
 use starling_tensors::json_text::{Json, JsonKind};
 
+use super::originals::{self, Original};
 use super::sent_field::{SentField, located};
 use super::{
     AnswerForm, Dialect, PassThroughJson, RowsRequest, add_parameters, is_single_value, vector_input,
@@ -41,6 +42,8 @@ struct Cells<'s, 'j> {
     is_nested: bool,
     /// Describes the first unknown or repeated field.
     problem: Option<String>,
+    /// Begins with the nested objects that are null.
+    originals: Vec<Original<'j>>,
 }
 
 /// Finds the rows in the body, groups their values by field, and makes a tensor of each field that is valid.
@@ -76,6 +79,7 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
         has_unread_data,
         is_nested: false,
         problem: None,
+        originals: Vec::new(),
     };
 
     let repeats_a_column = BTreeSet::from_iter(&column_names).len() < column_names.len();
@@ -98,13 +102,25 @@ pub(super) fn derive(body: Json<'_>, schema: &RequestSchema, dialect: Dialect) -
                 Ok(None)
             }
         } else {
-            add_field(field, values, rows, dialect, &mut request)
+            add_field(
+                field,
+                values,
+                rows,
+                dialect,
+                &mut request,
+                schema.takes_sent.then_some(&mut cells.originals),
+            )
         };
         is_complete &= added.is_ok();
         match added {
             Ok(as_sent) => kept.extend(as_sent),
             Err(error) => drop(problem.get_or_insert(error)),
         }
+    }
+
+    if let Err(error) = originals::add_to(&mut request, schema, rows, cells.originals) {
+        is_complete = false;
+        problem = Some(error);
     }
 
     Derived {
@@ -173,7 +189,12 @@ impl<'j> Cells<'_, 'j> {
                     .for_each(|(inner, value)| self.add(row, &format!("{name}.{inner}"), value, depth + 1));
             }
             None if value.kind() == JsonKind::Null && is_optional_object(self.schema, name) => {
-                self.is_nested = true
+                self.is_nested = true;
+                self.originals.extend(self.schema.takes_sent.then(|| Original {
+                    row,
+                    name: name.into(),
+                    value,
+                }));
             }
             known => {
                 let problem =
@@ -199,38 +220,29 @@ fn is_optional_object(schema: &RequestSchema, object: &str) -> bool {
 }
 
 /// Adds the field's tensor to the request. For a field that the response repeats, also returns its values.
-fn add_field(
+fn add_field<'j>(
     field: &RequestField,
-    values: &[(usize, Json<'_>)],
+    values: &[(usize, Json<'j>)],
     rows: usize,
     dialect: Dialect,
     request: &mut ModelInferRequest,
+    originals: Option<&mut Vec<Original<'j>>>,
 ) -> Result<Option<PassThroughJson>, RequestError> {
     let name = field.name.as_str();
     let described = Some(field);
     let column = field.data_type.map(|data_type| JsonColumn::new(data_type, &field.shape, false));
-    let mut sent = SentField {
-        name,
-        described,
-        column,
-        values: Vec::new(),
-        rows: 0,
-        absent: Vec::new(),
-        shape: None,
-        unread: None,
-    };
+    let mut sent = SentField::new(name, described, column, originals.is_some());
 
     let mut values = values.iter().peekable();
     for row in 0..rows {
         let pushed = match values.next_if(|(value_row, _)| *value_row == row) {
-            Some((_, value)) => {
-                sent.push(*value, JsonColumn::push_row).map_err(|problem| problem.to_string())
-            }
+            Some((_, value)) => sent.push_row((*value).into()).map_err(|problem| problem.to_string()),
             None => sent.push_gap().then_some(()).ok_or_else(|| "is missing".to_owned()),
         };
         pushed.map_err(|problem| located(Some(row + 1), name, problem))?;
     }
 
     sent.add_to(request, dialect)?;
+    originals.into_iter().for_each(|all| sent.move_originals(all));
     Ok(field.is_kept.then(|| PassThroughJson::new(name, &sent.values)).flatten())
 }

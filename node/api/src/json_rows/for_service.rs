@@ -6,10 +6,9 @@ use starling_engine::parameters::is_for_server;
 use starling_engine::remote::{BodyForm, RawBody};
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::json_text::{Json, JsonKind};
-use starling_tensors::missing::UNREAD_TYPE;
 
 use super::derived::{Derived, derive};
-use super::{AnswerForm, Dialect, RowsRequest, read, read_as_written, wrapped};
+use super::{AnswerForm, Dialect, RowsRequest, originals, read, read_as_written, wrapped};
 use crate::RequestError;
 
 const JSON: &str = "application/json";
@@ -49,18 +48,22 @@ pub fn read_for_service(
             // A rebuilt call also leaves out the pass-through fields, which callers may send but are not inputs.
             let is_pass_through = |name: &str| schema.field(name).is_some_and(|field| !field.is_input());
             let has_pass_through = read.request.inputs.iter().any(|input| is_pass_through(&input.name));
-            raw.set_form(if lacks_envelope || has_pass_through {
+            raw.is_partial = originals::has_unread(&read.request);
+            raw.set_form(if raw.is_partial && schema.takes_sent {
+                // The tensors lack a value that the service may be able to read.
+                BodyForm::Unknown
+            } else if lacks_envelope || has_pass_through {
                 BodyForm::Translated
             } else {
                 classify_layout(body, &read, schema)
             });
-            raw.is_partial = read.request.inputs.iter().any(|input| input.datatype == UNREAD_TYPE);
             read
         }
         Err(error) => {
             let Derived { mut read, is_complete, nested_problem } = derive(body, schema, dialect);
             let error = nested_problem.unwrap_or(error);
             raw.set_form(BodyForm::Unknown);
+            raw.is_partial = originals::has_unread(&read.request);
             if !is_complete || body.kind() == JsonKind::Null {
                 raw.is_partial = true;
                 raw.unread = error.into();

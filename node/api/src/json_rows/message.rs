@@ -11,12 +11,11 @@ use starling_proto::inference::ModelInferRequest;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 use starling_tensors::json_column::JsonColumn;
 use starling_tensors::json_text::{Json, JsonKind};
-use starling_tensors::missing::UNREAD_TYPE;
 use starling_tensors::names::NameIndex;
 
 use super::sent_field::located;
 use super::table::{JsonTable, name_in, type_in};
-use super::{Dialect, lenient, shortened};
+use super::{Dialect, lenient, originals, shortened};
 
 /// Maximum number of names that an error lists.
 const LISTED_MAX: usize = 40;
@@ -254,8 +253,7 @@ pub fn read_message(
         table.finish(&mut request).map(|_| request)
     };
 
-    let has_read_all =
-        |request: &ModelInferRequest| request.inputs.iter().all(|input| input.datatype != UNREAD_TYPE);
+    let has_read_all = |request: &ModelInferRequest| !originals::has_unread(request);
     if let Some(request) = read(&mut feed_values.clone(), false).ok().filter(has_read_all) {
         return Ok(request);
     }

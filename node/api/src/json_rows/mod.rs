@@ -13,6 +13,7 @@ mod for_service;
 mod lenient;
 mod matrix_rows;
 pub mod message;
+mod originals;
 mod sent_field;
 mod shaped;
 mod table;
@@ -28,7 +29,7 @@ use starling_engine::remote::contract::RequestForm;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::context::SentDetails;
-use starling_serving::request_schema::RequestSchema;
+use starling_serving::request_schema::{Presence, RequestSchema};
 use starling_tensors::json_column;
 use starling_tensors::json_records::Records;
 use starling_tensors::json_text::{Json, JsonKind};
@@ -172,19 +173,29 @@ fn read_as_written(
         table.prefers_exact_names = true;
         read_json(body, table, schema, dialect).map_err(|_| error)
     });
-    as_rows.or_else(|error| {
-        let has_list =
-            dialect == Dialect::Predict && body.entries().any(|(_, value)| value.kind() == JsonKind::List);
-        // If the model has a remote service, a flat list for a vector field is one row's value and never a column.
-        let is_one_value = |(name, value): Entry<'_>| {
-            schema.field(&name).is_some_and(|field| field.shape.len() > 1)
-                && value.elements().next().is_none_or(|first| first.kind() != JsonKind::List)
-        };
-        if !has_list || (schema.has_service && body.entries().any(is_one_value)) {
-            return Err(error);
+    // A list for a required single value is a column, also if the model's validators might have taken it.
+    let is_column = |(name, value): Entry<'_>| {
+        value.kind() == JsonKind::List
+            && schema.field(&name).is_some_and(|field| field.presence != Presence::Optional)
+    };
+    let has_list = match &as_rows {
+        Ok(rows) => {
+            schema.takes_sent && originals::has_unread(&rows.request) && body.entries().any(is_column)
         }
-        read_columns(body, JsonTable::new(schema, dialect)).map_err(|_| error)
-    })
+        Err(_) => body.entries().any(|(_, value)| value.kind() == JsonKind::List),
+    };
+    // If the model has a remote service, a flat list for a vector field is one row's value and never a column.
+    let is_one_value = |(name, value): Entry<'_>| {
+        schema.field(&name).is_some_and(|field| field.shape.len() > 1)
+            && value.elements().next().is_none_or(|first| first.kind() != JsonKind::List)
+    };
+    if !has_list || dialect != Dialect::Predict || (schema.has_service && body.entries().any(is_one_value)) {
+        return as_rows;
+    }
+    match read_columns(body, JsonTable::new(schema, dialect)) {
+        Ok(columns) if as_rows.is_err() || !originals::has_unread(&columns.request) => Ok(columns),
+        _ => as_rows,
+    }
 }
 
 /// Reads an object whose lists are columns, and whose other values belong to all rows.

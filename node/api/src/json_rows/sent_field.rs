@@ -2,6 +2,7 @@
 //! repeated in the response.
 
 use std::fmt::Display;
+use std::rc::Rc;
 
 use starling_domain::models::DataType;
 use starling_engine::tensor::input_rules::{missing_parameter, positions_parameter};
@@ -11,10 +12,14 @@ use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::request_schema::{Presence, RequestField};
 use starling_tensors::Contents;
 use starling_tensors::json_column::{self, ColumnError, JsonColumn};
+use starling_tensors::json_records::Cell;
 use starling_tensors::json_text::Json;
-use starling_tensors::missing::{ABSENT_PARAMETER, FRACTION_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER};
+use starling_tensors::missing::{
+    ABSENT_PARAMETER, FRACTION_PARAMETER, NULL_PARAMETER, STRINGS_PARAMETER, UNREAD_PARAMETER,
+};
 use starling_tensors::packed::PACKED_PARAMETER;
 
+use super::originals::{self, Original};
 use super::{Dialect, shortened, untyped};
 
 pub(super) struct SentField<'s, 'j> {
@@ -32,9 +37,71 @@ pub(super) struct SentField<'s, 'j> {
     pub shape: Option<Vec<i64>>,
     /// The first error of a field that the serving version may ignore. Its further values are skipped.
     pub unread: Option<String>,
+    /// The rows, counted from 0, whose values do not have the input's type. `None` if no version takes such values.
+    originals: Option<Vec<(usize, Json<'j>)>>,
+    /// The error for the first of the `originals` that does not convert.
+    unconverted: Option<String>,
 }
 
 impl<'s, 'j> SentField<'s, 'j> {
+    pub(super) fn new(
+        name: &'s str,
+        described: Option<&'s RequestField>,
+        column: Option<JsonColumn<'s>>,
+        takes_sent: bool,
+    ) -> Self {
+        Self {
+            name,
+            described,
+            column,
+            values: Vec::new(),
+            rows: 0,
+            absent: Vec::new(),
+            shape: None,
+            unread: None,
+            originals: takes_sent.then(Vec::new),
+            unconverted: None,
+        }
+    }
+
+    /// Adds the value that the next row has for the field.
+    #[inline(always)]
+    pub(super) fn push_row(&mut self, cell: Cell<'j>) -> Result<(), ColumnError> {
+        if let (Some(sent), Some(field)) = (&mut self.originals, self.described)
+            && let Some(data_type) = field.data_type
+            && !originals::has_input_type(field, cell.json)
+        {
+            sent.push((self.rows, cell.json));
+            return self.push_converted(cell.json, data_type, &field.shape);
+        }
+        self.push(
+            cell.json,
+            #[inline(always)]
+            |column, _| column.push_row(cell),
+        )
+    }
+
+    #[cold]
+    fn push_converted(
+        &mut self,
+        value: Json<'j>,
+        data_type: DataType,
+        shape: &[i64],
+    ) -> Result<(), ColumnError> {
+        let (text, error) = originals::converted(value, data_type, shape);
+        if let (None, Some(error)) = (&self.unconverted, error) {
+            self.unconverted = Some(located(Some(self.rows + 1), self.name, error));
+        }
+        self.push(value, |column, _| column.push_row(Json::parse(text.as_bytes()).unwrap_or(Json::NULL)))
+    }
+
+    pub(super) fn move_originals(&mut self, all: &mut Vec<Original<'j>>) {
+        if let Some(sent) = self.originals.take().filter(|sent| !sent.is_empty()) {
+            let name = Rc::<str>::from(self.name);
+            all.extend(sent.into_iter().map(|(row, value)| Original { row, name: Rc::clone(&name), value }));
+        }
+    }
+
     /// Adds the value of the next row. `push` writes it to the column, if the field has one.
     #[inline(always)]
     pub(super) fn push(
@@ -123,6 +190,9 @@ impl<'s, 'j> SentField<'s, 'j> {
                 tensor
                     .parameters
                     .insert(PACKED_PARAMETER.to_owned(), InferParameter::text(packing.to_parameter()));
+            }
+            if let Some(error) = self.unconverted.take() {
+                tensor.parameters.insert(UNREAD_PARAMETER.to_owned(), InferParameter::text(error));
             }
             request.inputs.push(tensor);
             request.raw_input_contents.push(raw.into());

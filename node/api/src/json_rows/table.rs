@@ -18,7 +18,7 @@ use starling_tensors::ranks::ItemId;
 
 use super::matrix_rows::MatrixRows;
 use super::sent_field::{SentField, located};
-use super::{Dialect, PassThroughJson, is_same, is_single_value, shortened};
+use super::{Dialect, PassThroughJson, is_same, is_single_value, originals, shortened};
 use crate::RequestError;
 
 /// Maximum number of names of fields that an error lists.
@@ -303,6 +303,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         request.inputs.reserve_exact(self.width);
         request.raw_input_contents.reserve_exact(self.width);
         let mut kept = Vec::new();
+        let mut sent = Vec::new();
         for field in self.fields.iter_mut().flatten() {
             if let Err(error) = field.add_to(request, self.dialect) {
                 field.fail(error)?;
@@ -320,7 +321,9 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             if field.described.is_some_and(|field| field.is_kept) {
                 kept.extend(PassThroughJson::new(field.name, &field.values));
             }
+            field.move_originals(&mut sent);
         }
+        originals::add_to(request, self.schema, self.rows, sent)?;
         Ok((self.rows, kept))
     }
 
@@ -340,11 +343,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         if field.rows >= row {
             return Err(located(Some(row), name, "is in the row twice"));
         }
-        if let Err(problem) = field.push(
-            cell.json,
-            #[inline(always)]
-            |column, _| column.push_row(cell),
-        ) {
+        if let Err(problem) = field.push_row(cell) {
             field.fail(located(Some(row), name, problem))?;
         }
         self.values_in_row += 1;
@@ -497,16 +496,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let described = schema.fields.get(index);
         let column =
             type_in(schema, index).map(|(data_type, shape)| JsonColumn::new(data_type, shape, is_lenient));
-        SentField {
-            name,
-            described,
-            column,
-            values: Vec::new(),
-            rows: 0,
-            absent: Vec::new(),
-            shape: None,
-            unread: None,
-        }
+        SentField::new(name, described, column, schema.takes_sent)
     }
 
     fn index_of(&self, name: &str, row: Option<usize>) -> Result<usize, String> {

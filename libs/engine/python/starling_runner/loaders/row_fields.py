@@ -1,5 +1,6 @@
 """Finds the inputs of a `predict_row` in its pydantic model or its sample, and converts tensors to rows."""
 
+import json
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -15,6 +16,10 @@ from ..serving.packed import Unpacked
 
 # The node reads no deeper objects.
 DEPTH_MAX = 16
+# See `SENT_INPUT` in libs/tensors/src/missing.rs.
+SENT_INPUT = "starling_sent"
+# Marks the schemas of values that pydantic does not convert.
+STRICT = "starling_strict"
 NUMBER_TYPES = {"integer": "i8", "number": "f8", "boolean": "?"}
 LITERAL_TYPES = {bool: "boolean", int: "integer", float: "number", str: "string", type(None): "null"}
 
@@ -38,6 +43,7 @@ class Field:
     is_decimal: bool = False
     # Whether pydantic takes any type, while the input has that of the sample.
     is_untyped: bool = False
+    is_strict: bool = False
 
 
 def all_fields(fields: Sequence[Field]) -> Iterator[Field]:
@@ -66,6 +72,13 @@ def schema_of(row_class: Any) -> dict[str, Any]:
         def decimal_schema(self, schema: Any) -> dict[str, Any]:
             """pydantic's own looks like that of `float | str`."""
             return {"type": "string", "format": "decimal"}
+
+        def generate_inner(self, schema: Any) -> dict[str, Any]:
+            return dict(super().generate_inner(schema)) | ({STRICT: True} if schema.get("strict") else {})
+
+        def model_schema(self, schema: Any) -> dict[str, Any]:
+            is_strict = schema.get("config", {}).get("strict")
+            return dict(super().model_schema(schema)) | ({STRICT: True} if is_strict else {})
 
     return dict(row_class.model_json_schema(schema_generator=Generator))
 
@@ -128,6 +141,7 @@ class Schema:
             default = described.get("default") if is_nullable else None
             values = [(row or {}).get(key) for row in rows]
             field = Field(key, ".".join([*path, key]), None, (), has_default, is_nullable, default, values)
+            field = replace(field, is_strict=STRICT in schema or STRICT in str(described))
             found.append(self.completed(field, self.resolved(described), (*path, key), optional or has_default))
         return found
 
@@ -176,7 +190,9 @@ class Schema:
 class Rows(Table):
     """The form of a model that takes one row. It gets a list with a dict for each row."""
 
-    def __init__(self, schema: dict[str, Any], sample: list[dict[str, Any]], filled: Collection[str] = ()) -> None:
+    def __init__(
+        self, schema: dict[str, Any], sample: list[Any], filled: Collection[str] = (), takes_sent: bool = False
+    ) -> None:
         """`filled` names the inputs that get their default from the node, so that a missing value is a null."""
         self.filled = filled
         reader = Schema(schema)
@@ -185,12 +201,13 @@ class Rows(Table):
         names = [field.name for field in self.inputs]
         if not names or len(set(names)) < len(names):
             raise NotServable("a row needs at least one field, and no two with the same dotted name")
-        super().__init__([field.column for field in self.inputs if field.column])
+        sent = [Column(SENT_INPUT, "text", missing=None, optional=True)] * takes_sent
+        super().__init__([field.column for field in self.inputs if field.column] + sent)
 
     def sample(self) -> Any:
         """Leaves out the columns without a value."""
         columns: dict[str, Any] = {}
-        for field, column in zip(self.inputs, self.columns, strict=True):
+        for field, column in zip(self.inputs, self.columns, strict=False):
             given = [value for value in field.sample if value is not None]
             # The tensor of a sample cannot hold a missing list, so another row's stands in.
             cells = [given[0] if value is None and column.depth and given else value for value in field.sample]
@@ -208,10 +225,42 @@ class Rows(Table):
         values = {str(column.label): values_of(column, part) for column, part in pairs if part is not None}
         if not values:
             raise WrongInput("the request has no field")
-        return [object_of(self.fields, dict(zip(values, row)), self.filled) for row in zip(*values.values())]
+        rows = (dict(zip(values, row)) for row in zip(*values.values()))
+        if SENT_INPUT not in values:
+            return [object_of(self.fields, row, {}, self.filled) for row in rows]
+        return [SentRow(self, row, originals_in(row[SENT_INPUT])) for row in rows]
 
     def build_from_block(self, block: Any) -> list[dict[str, Any]]:
         return self.build(list(block))
+
+
+class SentRow(dict[str, Any]):
+    """A row with values as the caller has sent them, in the place of the `typed` ones."""
+
+    def __init__(self, form: Rows, typed: dict[str, Any], originals: dict[str, Any]) -> None:
+        super().__init__(object_of(form.fields, typed, originals, form.filled))
+        self.form, self.typed, self.originals = form, typed, originals
+
+    def converted(self, names: Collection[str]) -> "SentRow":
+        """Uses the typed values for these fields and what is inside them, unless one is strict or did not convert."""
+        originals = dict(self.originals)
+        for field in all_fields(self.form.fields):
+            if (
+                field.name in originals
+                and not field.is_strict
+                and any(f"{one}.".startswith(f"{field.name}.") for one in names)
+            ):
+                is_blank = originals[field.name] is None or not str(originals[field.name]).strip()
+                if is_blank or self.typed.get(field.name) is not None:
+                    del originals[field.name]
+        return SentRow(self.form, self.typed, originals)
+
+
+def originals_in(text: str | None) -> dict[str, Any]:
+    try:
+        return dict(json.loads(text or "{}"))
+    except (ValueError, TypeError, RecursionError):
+        raise WrongInput(f"input '{SENT_INPUT}' takes an object in JSON") from None
 
 
 def as_strings(value: Any) -> Any:
@@ -240,16 +289,21 @@ def value_of(column: Column, cell: Any) -> Any:
     return cell
 
 
-def object_of(fields: Sequence[Field], values: dict[str, Any], filled: Collection[str]) -> dict[str, Any]:
+def object_of(
+    fields: Sequence[Field], typed: dict[str, Any], originals: dict[str, Any], filled: Collection[str] = ()
+) -> dict[str, Any]:
     """Leaves out a field without a value if it has a default, unless it is `filled`."""
     row = {}
     for field in fields:
-        if field.column:
-            value = values.get(field.name)
+        if field.name in originals:
+            is_given, value = True, originals[field.name]
+        elif field.column:
+            value = typed.get(field.name)
             is_given = value is not None or field.name in filled
         else:
-            is_given = any(values.get(inner.name) is not None for inner in all_fields(field.fields))
-            value = object_of(field.fields, values, ()) if is_given or not field.is_nullable else None
+            names = [inner.name for inner in all_fields(field.fields)]
+            is_given = any(name in originals or typed.get(name) is not None for name in names)
+            value = object_of(field.fields, typed, originals) if is_given or not field.is_nullable else None
         if is_given or not field.has_default:
             row[field.key] = value
     return row

@@ -14,12 +14,14 @@ from .. import event_loop, versions
 from ..errors import Declined, NotServable
 from ..loaded import Loaded, Version
 from ..serving.json_values import plain
-from .row_fields import Rows, schema_of
+from .row_fields import SENT_INPUT, Rows, SentRow, schema_of
 from .row_models import substitutes
 from .row_results import adapter_of, as_annotated, encoded, problem_in, with_output_types
 
 # FastAPI reads an argument with such a default from the query.
 QUERY_TYPES = (bool, int, float, str, type(None))
+# The ends of the names of pydantic's own errors for a value of another type.
+WRONG_TYPE = ("_type", "_parsing", "literal_error", "enum")
 
 
 def over_rows(loaded: Loaded, function: Callable[..., Any], version: Version) -> Loaded:
@@ -29,7 +31,7 @@ def over_rows(loaded: Loaded, function: Callable[..., Any], version: Version) ->
     schema, rows = schema_of(row_class) if row_class else {}, sample_rows(loaded.samples)
     filled = list(substitutes(row_class, Rows(schema, rows).fields, rows[0])) if row_class else []
     defaults = {field.key: field.other_default for field, _ in filled}
-    form = Rows(schema, [defaults | row for row in rows], defaults)
+    form = Rows(schema, [defaults | row for row in rows], defaults, bool(row_class) and takes_sent(version))
     note_fields(form)
     is_async = event_loop.is_async(function)
     adapter = result_adapter_of(function)
@@ -58,6 +60,12 @@ def over_rows(loaded: Loaded, function: Callable[..., Any], version: Version) ->
     served = replace(loaded, samples=[form.sample()], predict=predict, form=form, keeps_json_types=True)
     served = replace(served, export_obstacle="it has `predict_row`", absent_as={one.name: value for one, value in filled})
     return with_output_types(served, adapter) if adapter else served
+
+
+def takes_sent(version: Version) -> bool:
+    if version.registered is None:
+        return not version.follows_a_model
+    return any(spec["name"] == SENT_INPUT for spec in version.registered["inputs"])
 
 
 def row_class_of(function: Callable[..., Any]) -> Any:
@@ -125,15 +133,6 @@ def note_fields(form: Rows) -> None:
             f"Nested fields are inputs with dotted names: {versions.some_of(nested)}. Requests may nest them, but "
             "streams and tables need those names."
         )
-    if decimals := [repr(field.name) for field in form.inputs if field.is_decimal]:
-        versions.detail(
-            f"Decimals are string inputs, which keep all digits: {versions.some_of(decimals)}. "
-            'Requests must quote a fraction, such as "19.90". To accept 19.90, use `float`.'
-        )
-    if untyped := [repr(field.name) for field in form.inputs if field.is_untyped]:
-        versions.detail(
-            f"Fields without a type are converted to the one that the sample has: {versions.some_of(untyped)}."
-        )
 
 
 def validated(row_class: Any, rows: list[dict[str, Any]]) -> list[Any]:
@@ -143,11 +142,24 @@ def validated(row_class: Any, rows: list[dict[str, Any]]) -> list[Any]:
     valid = []
     for number, row in enumerate(rows, 1):
         try:
-            valid.append(row_class.model_validate(row))
+            valid.append(validated_row(row_class, row))
         except ValidationError as error:
             problems = [problem_in(detail) for detail in error.errors()]
             raise Declined(f"row {number}: " * (len(rows) > 1) + versions.some_of(problems), 422) from None
     return valid
+
+
+def validated_row(row_class: Any, row: dict[str, Any]) -> Any:
+    """Starling converts more than pydantic does, such as 7 for a string."""
+    from pydantic import ValidationError
+
+    if not isinstance(row, SentRow):
+        return row_class.model_validate(row)
+    try:
+        return row_class.model_validate(dict(row))
+    except ValidationError as error:
+        names = [".".join(map(str, one["loc"])) for one in error.errors() if one["type"].endswith(WRONG_TYPE)]
+    return row_class.model_validate(dict(row.converted(names)))
 
 
 def content_of(response: Any) -> Any:

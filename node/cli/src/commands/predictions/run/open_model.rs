@@ -6,6 +6,7 @@ use std::sync::Arc;
 use starling_api::client::connection::admin;
 use starling_connectors::lookups::LookedUpColumns;
 use starling_connectors::remotes::through_node::RemoteAccess;
+use starling_domain::models::InputForms;
 use starling_engine::EngineOptions;
 use starling_proto::admin::RequestSchemaRequest;
 use starling_serving::request_schema::RequestSchema;
@@ -74,7 +75,9 @@ pub async fn download(
             .await?;
     output::note(&format!("{model} {} of the cluster", header.label));
 
-    options.registered = serde_json::from_str(&header.signature_json).ok().map(Arc::new);
+    let forms: InputForms = serde_json::from_str(&header.input_forms_json).unwrap_or_default();
+    let registered = serde_json::from_str(&header.signature_json).ok();
+    options.registered = registered.map(|signature| Arc::new(forms.complete(&signature).into_owned()));
 
     if let Some(python) = &mut options.python {
         python.max_memory_bytes = Some(header.max_memory_bytes).filter(|bytes| *bytes > 0);

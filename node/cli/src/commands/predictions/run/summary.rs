@@ -9,6 +9,7 @@ use starling_rows::pretty_table::render;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, RowScorer, score};
 use starling_rows::source::{RecordBatch, Source};
+use starling_tensors::missing::SENT_INPUT;
 
 use crate::{CliError, output};
 
@@ -44,7 +45,7 @@ pub(super) fn print(
 /// Prints which columns feed which inputs, then some predictions.
 pub(super) async fn dry_run(source: Source, scorer: RowScorer, threads: usize) -> Result<(), CliError> {
     let inputs = scorer.model.inputs().iter().zip(&scorer.mapping.feeds);
-    let rows = inputs.map(|(input, feed)| {
+    let rows = inputs.filter(|(input, _)| input.name != SENT_INPUT).map(|(input, feed)| {
         let from = match feed {
             InputColumns::Default if !input.optional => "no column".to_owned(),
             InputColumns::Default => "its default".to_owned(),

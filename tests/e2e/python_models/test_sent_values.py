@@ -1,0 +1,219 @@
+"""The pydantic model of a `predict_row` gets what the caller has sent, while the inputs and the log stay typed."""
+
+import json
+import os
+import sys
+import tempfile
+import types
+import unittest
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import warm_python
+from fastapi import FastAPI
+from fastapi.testclient import TestClient
+from stores import Kafka
+
+from node import Node, eventually
+
+CODE = """
+import datetime, decimal
+from typing import Annotated, Any, Literal
+from pydantic import BaseModel, Field, PlainValidator, StrictStr, WrapValidator, field_validator, model_validator
+
+def or_zero(value, handler):
+    return 0 if value == "none" else handler(value)
+
+class Address(BaseModel):
+    zip: str = "00000"
+    floor: int | None = 1
+
+class Row(BaseModel):
+    total: float = 100.0
+    services: list[str] = []
+    visits: Annotated[int, WrapValidator(or_zero)] = 1
+    kind: Annotated[str, PlainValidator(repr, json_schema_input_type=str)] = "a"
+    member: bool = False
+    price: decimal.Decimal = decimal.Decimal(1)
+    at: datetime.datetime | None = None
+    wait: datetime.timedelta | None = None
+    anything: Any = 1
+    name: str = "ann"
+    grade: Literal["1", "2"] = "1"
+    count: int = Field(0, strict=True)
+    code: StrictStr | None = None
+    address: Address | None = Address()
+
+    @field_validator("total", mode="before")
+    @classmethod
+    def dollars(cls, value):
+        return (value.strip(" $").replace(",", "") or 0) if isinstance(value, str) else value
+
+    @field_validator("services", mode="before")
+    @classmethod
+    def split(cls, value):
+        return value.split(",") if isinstance(value, str) else value
+
+    @model_validator(mode="before")
+    @classmethod
+    def unknown(cls, row):
+        return {key: value for key, value in row.items() if value != "?"}
+
+sample = {"total": 29.5, "services": ["phone"], "anything": 2}
+independent_rows = True
+
+def predict_row(row: Row):
+    return {"got": row.model_dump_json()}
+"""
+ACCEPTED = [
+    {},
+    *({"total": value} for value in (5, "5.5", "$1,200", " ", "?")),
+    *({"services": value} for value in ("phone,tv", ["a", "b"], [])),
+    *({"visits": value} for value in ("none", "3", 2.0, 2**70)),
+    *({"kind": value} for value in (7, 1.5, None, True, {"a": [1]})),
+    *({"member": value} for value in ("yes", "off", 1)),
+    *({"price": value} for value in (19.9, "19.90", 3)),
+    *({"at": value} for value in (1767000000, 1767000000.5, None)),
+    *({"wait": value} for value in (90, 1.5, "PT1M")),
+    *({"anything": value} for value in ("007", 1.5, None, {"a": 1})),
+    *({"address": value} for value in (None, {"floor": None}, {"zip": "01067", "floor": "2"})),
+]
+REFUSED = [
+    *({"total": value} for value in ("much", [1, "a"])),
+    *({"visits": value} for value in ("many", 1.5)),
+    *({"count": value} for value in ("7", None)),
+    {"services": [{"a": 1}]},
+    {"member": "perhaps"},
+    {"name": ["ann"]},
+    {"code": 7},
+    {"address": {"floor": "top"}},
+]
+
+
+def setUpModule():
+    global folder, node, service
+    folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-sent-")))
+    unittest.enterModuleContext(warm_python.as_default("pandas", "fastapi"))
+    unittest.enterModuleContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
+    node = Node()
+    unittest.addModuleCleanup(node.stop)
+    node.run("model", "push", "sent", model("sent", CODE), "--max-batch", "8")
+
+    unittest.enterModuleContext(mock.patch.dict(sys.modules, sent=(module := types.ModuleType("sent"))))
+    exec(CODE, vars(module))  # noqa: S102
+    (app := FastAPI()).post("/")(module.predict_row)
+    service = TestClient(app)
+
+
+def model(name, code):
+    (folder / name).mkdir()
+    (folder / name / "model.py").write_text(code)
+    return folder / name
+
+
+def predict(name, body):
+    status, _, text = node.post(f"/v1/models/{name}:predict", body)
+    return status, json.loads(text)
+
+
+def expected(rows):
+    return [service.post("/", json=row).raise_for_status().json() for row in rows]
+
+
+def logged(name, count):
+    def rows():
+        done = node.attempt("query", f"SELECT inputs FROM {name} ORDER BY time", "-o", "json")
+        return done.returncode == 0 and len(found := json.loads(done.stdout)) == count and found
+
+    return [row["inputs"] for row in eventually("the rows are logged", rows)]
+
+
+class SentValues(unittest.TestCase):
+    maxDiff = None
+
+    def test_each_body_that_fastapi_accepts_gives_its_result(self):
+        for row, result in zip(ACCEPTED, expected(ACCEPTED), strict=True):
+            self.assertEqual(predict("sent", row), (200, result), row)
+        flat = [row for row in ACCEPTED if "address" not in row]
+        for rows in ACCEPTED, ACCEPTED[::-1], flat, flat[::-1]:
+            self.assertEqual(predict("sent", rows), (200, expected(rows)))
+
+    def test_a_value_that_nobody_can_read_gets_422(self):
+        for row in REFUSED:
+            self.assertEqual(service.post("/", json=row).status_code, 422, row)
+            status, answer = predict("sent", [{"total": 1}, row])
+            self.assertEqual(status, 422, (row, answer))
+            self.assertIn(f"row 2: field '{next(iter(row))}", answer["error"])
+
+    def test_what_only_starling_converts_still_works(self):
+        rows = [{"name": 7}, {"grade": 2}, {"visits": None}, {"visits": ""}]
+        self.assertEqual(predict("sent", rows), (200, expected([{"name": "7"}, {"grade": "2"}, {}, {}])))
+
+    def test_callers_never_see_the_input(self):
+        for path in "/v2/models/sent", "/v2/models/sent/config", "/openapi.json":
+            status, _, text = node.ask("GET", path)
+            self.assertEqual(status, 200)
+            self.assertNotIn("starling_sent", str(text))
+        self.assertNotIn("starling_sent", node.run("describe", "model", "sent"))
+
+    def test_the_log_is_typed_and_has_originals_only_if_nothing_is_hidden(self):
+        for name, capture in ("open", {}), ("private", {"drop": ["total"]}):
+            node.run("model", "push", name, folder / "sent")
+            node.apply("Model", name, {"capture": capture})
+            for row in {"total": 5, "visits": 2}, {"total": "$1,200", "visits": "3"}:
+                self.assertEqual(predict(name, row)[0], 200)
+        plain, other = logged("open", 2)
+        self.assertEqual((plain["visits"], plain.get("starling_sent"), other["visits"]), (2, None, 3))
+        self.assertEqual(json.loads(other["starling_sent"]), {"total": "$1,200", "visits": "3"})
+        self.assertNotRegex(str(logged("private", 2)), "starling_sent|1,200")
+
+    @pytest.mark.long
+    def test_required_fields_may_still_be_sent_as_columns(self):
+        code = "import pydantic\nclass Row(pydantic.BaseModel):\n    a: int\n    b: int\nsample = {'a': 1, 'b': 2}\n"
+        node.run("model", "push", "sum", model("sum", code + "def predict_row(row: Row): return row.a + row.b"))
+        self.assertEqual(predict("sum", {"a": [1, 2], "b": 10}), (200, [{"output": 11}, {"output": 12}]))
+
+    @pytest.mark.long
+    def test_another_version_in_the_split_answers_400(self):
+        code = "import pandas\nsample = pandas.DataFrame({'total': [1.5]})\n"
+        node.run("model", "push", "split", folder / "sent")
+        node.run(
+            "model", "push", "split", model("table", code + "def predict(rows): return {'got': ['x'] * len(rows)}")
+        )
+        node.run("route", "set", "split", "v1=50", "v2=50", "--force")
+        answers = {json.dumps(predict("split", {"total": "$1,200"})) for _ in range(40)}
+        refusal = {"error": "row 1, field 'total': expected a number, got a string"}
+        self.assertEqual(answers, {json.dumps((200, *expected([{"total": "$1,200"}]))), json.dumps((400, refusal))})
+
+    @pytest.mark.long
+    def test_a_replay_gets_the_sent_values(self):
+        node.run("model", "push", "replayed", folder / "sent")
+        node.apply("Model", "replayed", {"capture": {}})
+        for row in ACCEPTED:
+            predict("replayed", row)
+        logged("replayed", len(ACCEPTED))
+        # Only the originals make this version answer differently, in two rows.
+        code = CODE.replace('(value.strip(" $").replace(",", "") or 0)', '(value.strip(" $").replace(",", "") or 7)')
+        node.run("model", "push", "replayed", model("changed", code.replace('value.split(",")', "[value]")))
+        report = node.run("compare", "replayed", "v1", "v2", "--trust-code")
+        self.assertIn(f"the same {len(ACCEPTED)} rows", report)
+        self.assertIn(f"{1 - 2 / len(ACCEPTED):.1%}"[:-1], report)
+
+    @pytest.mark.long
+    def test_a_stream_gives_the_same_results(self):
+        kafka = Kafka()
+        self.addCleanup(kafka.stop)
+        streaming = Node("--job-places", f"kafka://{kafka.address}")
+        self.addCleanup(streaming.stop)
+        streaming.run("model", "push", "sent", folder / "sent")
+        rows = [{"name": "bo"} | row for row in ACCEPTED if row.keys() <= {"total", "services", "visits", "member"}]
+        source, results = kafka.topic("rows"), kafka.topic("results")
+        kafka.write("rows", [("key", json.dumps(row), {}) for row in rows])
+        streaming.run("run", "sent", "--from", source, "--to", results, "--on-cluster", "--name", "sent")
+        found = [json.loads(message.value())["got"] for message in kafka.read("results", len(rows))]
+        self.assertEqual(found, [result["got"] for result in expected(rows)])
+
+
+if __name__ == "__main__":
+    unittest.main()
