@@ -375,6 +375,15 @@ sample = {"n": 1}
             done = node.attempt("model", "push", "mixed", model(f"mixed{index}", code))
             self.assertIn(f"'best' has {mix}; declare", message_of(done))
 
+    def test_a_dict_without_fixed_keys_may_have_other_keys_than_for_the_sample(self):
+        for name, values in ("float", (1, 0.3, 0.6)), ("int", (1, 2, 2**60 + 1)), ("str", ("a", "7", "[")):
+            results = [None, {"dog": values[0], "cat": values[1]}, {"cat": values[1], "bird": values[2]}]
+            code = f"{self.HEAD}def predict_row(row: Row) -> dict[str, {name}]: return {results}[row.n]"
+            node.run("model", "push", f"open-{name}", model(f"open-{name}", code))
+            self.assertEqual(predict(f"open-{name}", {"n": 2}), (200, {"dog": None} | results[2]))
+            together = predict(f"open-{name}", [{"n": 1}, {"n": 2}])
+            self.assertEqual(together, (200, [{"bird": None} | results[1], {"dog": None} | results[2]]))
+
     def test_a_json_response_gives_its_content_or_declines(self):
         code = """
             def predict_row(row: Row) -> Row:
@@ -531,6 +540,28 @@ def predict_row(row: Row): return {{"sum": str(sum(row.fees, row.amount))}}
             self.assertEqual(predict("decimal", {"amount": amount}), (200, {"sum": str(amount)}))
         self.assertEqual(predict("decimal", {"amount": 1, "fees": ["0.10"]}), (200, {"sum": "1.10"}))
         self.assertEqual(predict("decimal", {"amount": 1.1, "fees": [0.2]}), (200, {"sum": "1.3"}))
+
+    @pytest.mark.long
+    def test_a_sample_may_be_an_instance_or_use_the_names_of_aliased_fields(self):
+        for number, (field, sample) in enumerate(
+            [
+                ('validation_alias="Net"', "Row(Net=2.5)"),
+                ('validation_alias=pydantic.AliasChoices("Net", "n")', "Row(n=2.5)"),
+                ('alias="Net", serialization_alias="out"', "[Row(Net=2.5)]"),
+                ('alias="Net", exclude=True', "Row(Net=2.5)"),
+                ('alias="Net"', '{"net": 2.5}'),
+            ]
+        ):
+            code = f"{self.HEAD}class Row(pydantic.BaseModel):\n    net: float = pydantic.Field({field})\n"
+            code += f"sample = {sample}\ndef predict_row(row: Row): return row.net"
+            node.run("model", "push", f"alias{number}", model(f"alias{number}", code))
+            self.assertEqual(predict(f"alias{number}", {"Net": 4.5}), (200, {"output": 4.5}))
+
+    @pytest.mark.long
+    def test_an_instance_that_is_no_valid_request_is_refused_with_the_remedy(self):
+        fields = "a: typing.Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split(','))]"
+        self.assertIn("make it a dict with the body of a request", self.push(fields, "Row(a='x,y')"))
+        self.assertNotIn("error", self.push(fields, {"a": "x,y"}))
 
     @pytest.mark.long
     def test_a_root_model_is_refused(self):

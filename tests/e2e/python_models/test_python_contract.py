@@ -156,6 +156,18 @@ def scored(name, table, *options):
     return [json.loads(line) for line in done.stdout.splitlines()], " ".join(done.stderr.split())
 
 
+class SingleRows(unittest.TestCase):
+    def test_the_result_of_one_row_may_lack_its_axis(self):
+        code = """
+            import pandas
+            sample = pandas.DataFrame({"age": [30.0, 45.0, 60.0]})
+            def predict(rows):
+                return {"left": (90 - rows[["age"]].to_numpy()).squeeze(), "range": (rows[["age"]].to_numpy() + [-1, 1]).squeeze()}
+        """
+        first.run("model", "push", "squeezed", model("squeezed", code))
+        self.assertEqual(predict("squeezed", {"age": 50}), (200, {"left": 40, "range": [49, 51]}))
+
+
 class Parameters(unittest.TestCase):
     def test_declared_parameters_have_defaults_and_types(self):
         for node in (first, second):

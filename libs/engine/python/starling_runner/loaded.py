@@ -161,6 +161,8 @@ class Loaded:
     scores: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
     # For a model of records, the value of each input in a row that leaves it out; see `Substitute` in missing.rs.
     absent_as: dict[str, Any] = field(default_factory=dict)
+    # If results are dicts without fixed keys, what their values are: "floats", "json" or "as sampled".
+    open_keys: str | None = None
     # Whether the sample only has the right types, and no values like those of the training.
     is_sample_made_up: bool = False
 

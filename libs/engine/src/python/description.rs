@@ -35,6 +35,8 @@ pub(crate) struct Description {
     pub classes: Vec<Option<Arc<str>>>,
     /// See [`crate::json_outputs`].
     pub json_outputs: Vec<String>,
+    /// Whether the outputs that the sample did not produce are JSON too.
+    pub has_json_extras: bool,
     pub notes: Notes,
     /// Says which libraries have saved the model in other versions than those that run it.
     writers: Option<String>,
@@ -77,6 +79,8 @@ struct Described {
     mlflow_form: Option<String>,
     #[serde(default)]
     json_outputs: Vec<String>,
+    #[serde(default)]
+    has_json_extras: bool,
     #[serde(flatten)]
     notes: Notes,
     writers: Option<String>,
@@ -131,6 +135,7 @@ impl Description {
             mlflow_form: read.mlflow_form,
             classes,
             json_outputs: read.json_outputs,
+            has_json_extras: read.has_json_extras,
             notes: read.notes.bounded(),
             writers: read.writers.map(bounded),
             packages: bounded(read.packages),

@@ -379,16 +379,23 @@ impl PythonSession {
         let specs: Vec<&TensorSpec> = declared.iter().chain(&extras).collect();
         let (mut columns, output_locations) =
             columns(&self.memory, &specs, &contents).map_err(|cause| RunError::Failed(cause.into()))?;
-        let extras =
-            extras.into_iter().map(|spec| spec.name).zip(columns.split_off(declared.len())).collect();
-        for ((column, classes), spec) in columns.iter_mut().zip(&self.description.classes).zip(declared) {
+        for (column, classes) in columns.iter_mut().zip(&self.description.classes) {
             column.classes.clone_from(classes);
-            column.is_json = self.description.json_outputs.contains(&spec.name);
+        }
+        for (index, (column, spec)) in columns.iter_mut().zip(&specs).enumerate() {
+            let is_extra = index >= declared.len() && spec.data_type == DataType::Bytes;
+            column.is_json = is_extra && self.description.has_json_extras
+                || self.description.json_outputs.contains(&spec.name);
             if column.is_json && !json_outputs::is_valid(&column.raw) {
-                let reason = format!("'{}' in the response of its process is not valid JSON", spec.name);
-                return Err(RunError::Failed(reason.into()));
+                // The name of an extra output may come from the request.
+                let name = if is_extra { "an extra output".to_owned() } else { format!("'{}'", spec.name) };
+                return Err(RunError::Failed(
+                    format!("{name} in the response of its process is not valid JSON").into(),
+                ));
             }
         }
+        let extras =
+            extras.into_iter().map(|spec| spec.name).zip(columns.split_off(declared.len())).collect();
         self.memory.shrink(&input_locations, &output_locations).map_err(transfer_error)?;
         Ok(RunOutput { columns, extras, relayed: None, started, ended })
     }

@@ -11,11 +11,11 @@ from dataclasses import replace
 from typing import Any
 
 from .. import event_loop, versions
-from ..errors import Declined, NotServable
+from ..errors import Declined, NotServable, words
 from ..loaded import Loaded, Version
 from ..serving.json_values import plain
 from .row_fields import SENT_INPUT, Rows, SentRow, schema_of
-from .row_models import substitutes
+from .row_models import attributes_of, substitutes
 from .row_results import adapter_of, as_annotated, encoded, problem_in, with_output_types
 
 # FastAPI reads an argument with such a default from the query.
@@ -28,7 +28,9 @@ def over_rows(loaded: Loaded, function: Callable[..., Any], version: Version) ->
     """`loaded.predict` calls `function` with one row and the parameters. The result takes all rows of a run."""
     row_class = row_class_of(function)
     check_further_arguments(function, version)
-    schema, rows = schema_of(row_class) if row_class else {}, sample_rows(loaded.samples)
+    schema, rows = schema_of(row_class) if row_class else {}, sample_rows(loaded.samples, row_class)
+    if row_class:
+        check_instances(loaded.samples, row_class)
     filled = list(substitutes(row_class, Rows(schema, rows).fields, rows[0])) if row_class else []
     defaults = {field.key: field.other_default for field, _ in filled}
     form = Rows(schema, [defaults | row for row in rows], defaults, bool(row_class) and takes_sent(version))
@@ -58,7 +60,9 @@ def over_rows(loaded: Loaded, function: Callable[..., Any], version: Version) ->
             raise
 
     served = replace(loaded, samples=[form.sample()], predict=predict, form=form, keeps_json_types=True)
-    served = replace(served, export_obstacle="it has `predict_row`", absent_as={one.name: value for one, value in filled})
+    served = replace(
+        served, export_obstacle="it has `predict_row`", absent_as={one.name: value for one, value in filled}
+    )
     return with_output_types(served, adapter) if adapter else served
 
 
@@ -119,12 +123,24 @@ def result_adapter_of(function: Callable[..., Any]) -> Any:
     return adapter_of(annotation) if has_pydantic and annotation not in (inspect.Signature.empty, type(None)) else None
 
 
-def sample_rows(samples: Sequence[Any]) -> list[dict[str, Any]]:
-    values = [plain(dumped(sample)) for sample in samples]
+def sample_rows(samples: Sequence[Any], row_class: Any) -> list[dict[str, Any]]:
+    values = [plain(dumped(sample, row_class)) for sample in samples]
     rows = [row for value in values for row in (value if isinstance(value, list) else [value])]
     if not rows or not all(isinstance(row, dict) for row in rows):
         raise NotServable("for `predict_row`, `sample` must be a row, a list of rows or a DataFrame")
     return rows
+
+
+def check_instances(samples: Sequence[Any], row_class: Any) -> None:
+    """An instance has been validated already, and its validators may not accept their own results."""
+    for sample in (one for given in samples for one in (given if isinstance(given, list | tuple) else [given])):
+        try:
+            validated(row_class, [plain(dumped(sample))] if hasattr(sample, "model_dump") else [])
+        except Exception as error:
+            raise NotServable(
+                f"the fields of `sample` are not valid as a request ({words(error)}); "
+                "make it a dict with the body of a request"
+            ) from error
 
 
 def note_fields(form: Rows) -> None:
@@ -178,11 +194,18 @@ def http_exceptions() -> Any:
     return getattr(sys.modules.get("starlette.exceptions"), "HTTPException", ())
 
 
-def dumped(sample: Any) -> Any:
-    """Converts the pydantic models in a sample to the rows of requests."""
+def dumped(sample: Any, row_class: Any = None) -> Any:
+    """Converts a sample to the rows of requests, whose keys are the validation aliases."""
     if hasattr(sample, "model_dump"):
-        # `round_trip` leaves out computed fields, which are no inputs.
-        return sample.model_dump(mode="json", by_alias=True, round_trip=True)
+        # `round_trip` leaves out computed fields, which are no inputs. Excluded fields are inputs.
+        written = sample.model_dump(mode="json", by_alias=False, round_trip=True)
+        values = {key: (name, getattr(sample, name)) for key, name in attributes_of(type(sample)).items()}
+        return {
+            key: written[name] if name in written and not hasattr(value, "model_dump") else dumped(value)
+            for key, (name, value) in values.items()
+        }
     if isinstance(sample, dict):
-        return {key: dumped(inner) for key, inner in sample.items()}
-    return list(map(dumped, sample)) if isinstance(sample, list | tuple) else sample
+        attributes = attributes_of(row_class) if row_class else {}
+        keys = {name: key for key, name in attributes.items() if name not in attributes}
+        return {keys.get(key, key): dumped(inner) for key, inner in sample.items()}
+    return [dumped(one, row_class) for one in sample] if isinstance(sample, list | tuple) else sample

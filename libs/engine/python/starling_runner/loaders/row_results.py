@@ -107,7 +107,16 @@ def with_output_types(loaded: Loaded, adapter: Any) -> Loaded:
             float_outputs.append(name)
         if is_sparse:
             sparse_outputs.append(name)
+    if any(one.get("type") == "object" and "properties" not in one for one in results):
+        loaded = replace(loaded, open_keys=kind_of_values(schema, results))
     return replace(loaded, json_outputs=json_outputs, float_outputs=float_outputs, sparse_outputs=sparse_outputs)
+
+
+def kind_of_values(schema: Schema, results: list[dict[str, Any]]) -> str:
+    """See `Loaded.open_keys`."""
+    values = [one["additionalProperties"] for one in results if isinstance(one.get("additionalProperties"), dict)]
+    options = schema.alternatives({"anyOf": [*(values or [{}]), {"type": "null"}]})
+    return "json" if needs_json(schema, options) else "floats" if "number" in types_of(options) else "as sampled"
 
 
 def needs_json(schema: Schema, options: list[dict[str, Any]]) -> bool:

@@ -104,8 +104,8 @@ def json_correction(fields: dict[str, Any]) -> str | None:
     return correction
 
 
-def extra_texts(fields: dict[str, Any], rows: int) -> dict[str, list[str | None]]:
-    """Fields that the sample did not produce have no type, so all but their strings are written as JSON."""
+def extra_texts(fields: dict[str, Any], rows: int, keeps_strings: bool) -> dict[str, list[str | None]]:
+    """Fields that the sample did not produce have no type, so they are written as JSON, but perhaps not strings."""
     if len(fields) > EXTRAS_MAX or any(len(name) > NAME_CHARACTERS_MAX for name in fields):
         raise NotServable(
             f"predict gave more than {EXTRAS_MAX} fields that it did not give for the sample, or one whose name has "
@@ -114,7 +114,7 @@ def extra_texts(fields: dict[str, Any], rows: int) -> dict[str, list[str | None]
     # A model may make the names of these fields from the request.
     description = "predict gave a field that it did not give for the sample, and that has no JSON value for each row"
     try:
-        texts = {name: as_json_texts(name, values, keeps_strings=True) for name, values in fields.items()}
+        texts = {name: as_json_texts(name, values, keeps_strings) for name, values in fields.items()}
     except NotServable as error:
         raise NotServable(str(error), description) from error
     for name, values in texts.items():

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import dataclasses
 import json
 import math
 
@@ -82,6 +83,8 @@ class Runs:
             if has_list_of_texts(answer):
                 self.correction = self.correction or "a list of texts or bytes now keeps its zero bytes and its gaps"
             self.sparse |= answers.sparse_fields(answer)
+            if self.loaded.open_keys and not answered:
+                self.declare_keys(list(answers.fields_of(answer)), registered)
             fields = answers.fields_of(answer, self.sparse)
             of_json = answers.json_correction(fields)
             self.correction = self.correction or of_json
@@ -103,7 +106,7 @@ class Runs:
         outputs = []
         for rows, fields in answered:
             names = [spec["name"] for spec in outputs] or fields
-            answer = self.named({name: fields[name] for name in names if name in fields})
+            answer = self.named({name: fields[name] for name in names if name in fields}, outputs, rows)
             self.require(names, answer)
             outputs = specify(self.tensors, answer, outputs, self.json_outputs)
             self.place(outputs, answer, rows)
@@ -130,6 +133,14 @@ class Runs:
         # Earlier releases gave some models fewer outputs.
         self.unregistered = {spec["name"] for spec in outputs} - {spec["name"] for spec in registered["outputs"]}
         return registered_outputs(outputs, registered["outputs"])
+
+    def declare_keys(self, names, registered):
+        """The keys that the sample has given are the outputs, and any result may lack them."""
+        self.sparse |= set(names)
+        if self.loaded.open_keys == "floats":
+            self.loaded = dataclasses.replace(self.loaded, float_outputs=names)
+        elif self.loaded.open_keys == "json" and registered is None:
+            self.json_outputs += names
 
     def as_request(self, sample, rows=slice(None)):
         """Number of rows, and what `predict` gets for a request with these rows of the sample."""
@@ -164,6 +175,7 @@ class Runs:
         facts = {"input_rules": rules, "may_mix_rows": self.loaded.doubt, "correction": self.correction}
         facts["mlflow_form"] = self.loaded.mlflow_form and self.loaded.mlflow_form()
         facts["json_outputs"] = [spec["name"] for spec in self.outputs if spec["name"] in self.json_outputs]
+        facts["has_json_extras"] = bool(self.loaded.open_keys)
         facts["feature_names"] = list(self.loaded.feature_names)
         facts |= versions.described(self.loaded.faults, self.loaded.details)
         # Nodes of 88d54233a need this key in a compiled file.
@@ -228,16 +240,18 @@ class Runs:
         outputs = list(map(with_open_lengths, self.outputs)) if has_parameters else self.outputs
         names = [spec["name"] for spec in outputs]
         self.require(names, fields)
-        if self.loaded.keeps_json_types:
-            output_types.check(output_types.types_in([fields], self.nested), self.output_types)
         declared = {name: fields.pop(name) for name in names}
+        if self.loaded.keeps_json_types:
+            checked = declared if self.loaded.open_keys else declared | fields
+            output_types.check(output_types.types_in([checked], self.nested), self.output_types)
         if not scores and not fields:
-            return self.place(outputs, self.named(declared), rows)
+            return self.place(outputs, self.named(declared, outputs, rows), rows)
         extra = {name: values for name, values in fields.items() if name not in self.unregistered}
-        texts = answers.extra_texts(extra, rows)
+        texts = answers.extra_texts(extra, rows, keeps_strings=not self.loaded.open_keys)
         specs = [*outputs, *(self.scores[name] for name in scores)]
         specs += [{"name": name, "datatype": "BYTES", "shape": [-1]} for name in texts]
-        tensors = self.named(declared | scores) | {name: self.tensors.of_objects(one) for name, one in texts.items()}
+        tensors = self.named(declared | scores, outputs, rows)
+        tensors |= {name: self.tensors.of_objects(one) for name, one in texts.items()}
         placed = self.place(specs, tensors, rows)
         self.wire.send(EXTRA_NAMES, json.dumps(list(texts)).encode())
         return placed
@@ -296,16 +310,18 @@ class Runs:
         elements = self.tensors.read(self.wire.memory, "BYTES", False, offset, size, (rows,))
         return unpack(elements, packing, self.form.columns[place])
 
-    def named(self, answer):
-        """Converts the values of each output to a tensor."""
+    def named(self, answer, specs=(), rows=None):
+        """Converts the values of each output to a tensor. That of a single row may lack its axis, as after `squeeze`."""
         named = {}
+        ranks = {spec["name"]: len(spec["shape"]) for spec in specs} if rows == 1 else {}
         for name, values in answer.items():
             if name in self.nested:
                 named[name] = self.tensors.of_objects(answers.as_json_texts(name, values))
                 continue
             try:
                 named[name] = self.tensors.tensor(values)
-                self.tensors.shape(named[name])
+                if len(self.tensors.shape(named[name])) + 1 == ranks.get(name):
+                    named[name] = self.tensors.tensor([values])
             except ValueError as error:
                 raise NotServable(f"'{name}' cannot be sent, and {RAGGED}: {error}") from error
             except (TypeError, RecursionError) as error:
