@@ -84,6 +84,18 @@ def logged_rows():
 
 
 class PipelineWithGaps(unittest.TestCase):
+    def test_the_example_request_keeps_a_missing_category(self):
+        first = rows.index[rows["plan"].isna()][0]
+        rows[FEATURES].loc[first:].to_csv(folder / "sample.csv", index=False)
+        for engine in "native", "python":
+            node.run(
+                "model", "push", engine, folder / "v2.joblib", "--sample", folder / "sample.csv", "--engine", engine
+            )
+            status, answer = node.infer(engine, json.loads(node.run("describe", "model", engine, "--example")))
+            self.assertEqual(status, 200, answer)
+            (found,) = (output["data"] for output in answer["outputs"] if output["name"] == "probabilities")
+            self.assertAlmostEqual(found[1], expected["v2"][first])
+
     def test_a_stream_scores_as_the_pipeline_does_and_all_its_rows_can_be_compared(self):
         topic, scores = kafka.topic("customers"), kafka.topic("scores")
         kafka.write("customers", messages())

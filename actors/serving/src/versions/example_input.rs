@@ -33,16 +33,20 @@ impl ExampleInput {
         let sample = first_row.as_ref().unwrap_or(sample);
         // Samples have raw contents, so only absent inputs are skipped.
         let input = |(spec, input): (&TensorSpec, &CheckedInput)| match &input.data {
-            InputData::Raw(raw) => Some(Input {
-                name: spec.name.clone(),
-                datatype: spec.data_type.name().to_owned(),
-                shape: input.shape.clone(),
+            InputData::Raw(raw) => {
                 // A copy, because a slice would keep all rows in memory.
-                contents: match spec.data_type {
-                    DataType::Bytes => without_missing_texts(raw).0,
-                    _ => raw.to_vec().into(),
-                },
-            }),
+                let (contents, missing) = match spec.data_type {
+                    DataType::Bytes => without_missing_texts(raw),
+                    _ => (raw.to_vec().into(), Vec::new()),
+                };
+                Some(Input {
+                    name: spec.name.clone(),
+                    datatype: spec.data_type.name().to_owned(),
+                    shape: input.shape.clone(),
+                    contents,
+                    missing: missing.into_iter().map(|position| position as u32).collect(),
+                })
+            }
             InputData::Typed(_) | InputData::Floats(_) | InputData::Packed(..) | InputData::Absent => None,
         };
         if is_small(sample) {

@@ -148,7 +148,11 @@ impl<'a> Example<'a> {
 
     fn values(&self, field: &RequestField, shape: &[i64], write: Writer) -> Value {
         let sampled = self.sampled(field);
-        let sampled = sampled.and_then(|input| write(&input.contents, &input.datatype, shape).ok());
+        let sampled = sampled.and_then(|input| {
+            let mut values = write(&input.contents, &input.datatype, shape).ok()?;
+            mark_as_missing(&mut values, &input.missing, &mut 0);
+            Some(values)
+        });
         let mut values = sampled.unwrap_or_else(|| {
             let repeat = |inner: Value, length: &i64| Value::Array(vec![inner; *length as usize]);
             shape.iter().rev().fold(placeholder(field), repeat)
@@ -158,6 +162,17 @@ impl<'a> Example<'a> {
         }
         values
     }
+}
+
+/// Writes null at these sorted positions. `next` is the position of the first element of `values`.
+fn mark_as_missing(values: &mut Value, positions: &[u32], next: &mut u32) {
+    if let Value::Array(values) = values {
+        return values.iter_mut().for_each(|value| mark_as_missing(value, positions, next));
+    }
+    if positions.binary_search(next).is_ok() {
+        *values = Value::Null;
+    }
+    *next += 1;
 }
 
 /// Encodes bytes that happen to be valid UTF-8 in the same way as other bytes.
@@ -212,6 +227,7 @@ pub fn columns_of(matrices: &[NamedMatrix], input: &Input) -> Option<Vec<Input>>
         datatype,
         shape,
         contents,
+        missing: Vec::new(),
     };
     Some(request.inputs.into_iter().zip(request.raw_input_contents).map(column).collect())
 }

@@ -62,11 +62,24 @@ fn a_sampled_matrix_is_rendered_by_name_without_its_looked_up_columns() {
     let schema = schema(vec![looked_up, required("age", "UINT8", &[-1]), key], vec![matrix]);
     let name = "x".to_owned();
     let datatype = "UINT8".to_owned();
-    let sample = Input { name, datatype, shape: vec![1, 2], contents: vec![9, 41].into() };
+    let sample =
+        Input { name, datatype, shape: vec![1, 2], contents: vec![9, 41].into(), missing: Vec::new() };
     let snippets = Snippets::new(&Example::new(&schema, vec![sample]), &TARGET);
     let expected =
         r#"curl http://10.0.0.1:8000/v1/models/digits:predict -d '{"age": 41, "id": "example-id"}'"#;
     assert_eq!((snippets.commands, snippets.notes.len()), (vec![expected.to_owned()], 1));
+}
+
+#[test]
+fn a_missing_string_of_the_sample_is_null() {
+    let schema = schema(vec![required("tags", "BYTES", &[-1, 2])], Vec::new());
+    let name = "tags".to_owned();
+    let datatype = "BYTES".to_owned();
+    let sample = Input { name, datatype, shape: vec![1, 2], contents: vec![0; 8].into(), missing: vec![1] };
+    let example = Example::new(&schema, vec![sample]);
+    let expected = serde_json::json!(["", null]);
+    assert_eq!(example.tensors()["inputs"][0]["data"], expected);
+    assert_eq!(example.row(), Some(vec![("tags".to_owned(), expected)]));
 }
 
 #[test]

@@ -123,7 +123,7 @@ mod tests {
             let name = "x".to_owned();
             let datatype = datatype.to_owned();
             let tensors = [Tensor { name: name.clone(), datatype: datatype.clone(), shape: declared }];
-            let sample = [Input { name, datatype, shape, contents: contents.into() }];
+            let sample = [Input { name, datatype, shape, contents: contents.into(), missing: Vec::new() }];
             let (sent, _) = request(&tensors, &fields(&tensors, &sample)).unwrap();
             assert_eq!(
                 (&sent.inputs[0].shape, &sent.raw_input_contents[0]),
