@@ -66,7 +66,7 @@ class Imports(RunnerTest):
         outside = self.new_folder({"data.py": "FACTOR = 9"})
         hiding = {f"src/{name}.py": "raise SystemExit" for name in ("csv", "yaml", "faulthandler", "six")}
         code = "import csv, faulthandler, six, yaml\n" + model_importing("data")
-        variables = {"PYTHONPATH": os.pathsep.join([str(outside), os.environ["PYTHONPATH"]])}
+        variables = {"PYTHONPATH": os.pathsep.join(filter(None, [str(outside), os.environ.get("PYTHONPATH")]))}
         model = self.load({"model.py": code, "src/data/rows.csv": "", **hiding}, variables=variables)
         self.assertEqual(self.factor(model), 9)
         self.assertEqual(model.details, f"The model uses {outside}/data.py, which is not in the version.")
