@@ -15,6 +15,7 @@ use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
 use starling_statistics::drift::ColumnValues;
 use starling_statistics::drift::summary::CATEGORY_BYTES_MAX;
+use starling_tensors::missing::SENT_INPUT;
 
 use self::measured::Survey;
 pub use self::measured::{DeclaredColumns, Kind, Measured, UNKNOWN_WORDS};
@@ -23,6 +24,7 @@ pub use self::texts::Vocabulary;
 use crate::RowsError;
 use crate::quarantine::Quarantine;
 use crate::source::{Selection, Source};
+use crate::times::{self, WrittenTime};
 
 /// Number of elements of a list that become features.
 const ELEMENTS_MAX: usize = 256;
@@ -40,11 +42,13 @@ pub struct Feature {
     pub missing: u64,
     /// Replaces `values` for texts, files and embeddings.
     pub measured: Option<Measured>,
+    /// For categories, the kind that the baseline has found.
+    pub kind: Option<Kind>,
 }
 
 impl Feature {
     fn new(values: ColumnValues) -> Self {
-        Self { values, missing: 0, measured: None }
+        Self { values, missing: 0, measured: None, kind: None }
     }
 
     /// The number of values that are present.
@@ -137,6 +141,10 @@ async fn for_each_column(
 
 impl FeatureSet {
     fn add(&mut self, name: &str, column: &ArrayRef, kind: Option<&Kind>) -> Result<(), RowsError> {
+        if name == SENT_INPUT {
+            return Ok(());
+        }
+
         // A column of file measurements needs no `kind`. `finish_baseline` decides later whether they are images.
         if let Some(kind) = kind.into_iter().chain([&Kind::Bytes]).find(|kind| kind.fits(column)) {
             let empty_feature = || Feature::new(ColumnValues::Numbers(Vec::new()));
@@ -183,6 +191,13 @@ impl FeatureSet {
             .entry(name.to_owned())
             .or_insert_with(|| Feature::new(ColumnValues::Categories(BTreeMap::new())));
 
+        feature.kind = kind.cloned();
+        let zone = if let Some(Kind::Time(zone)) = kind {
+            Some(zone.as_deref().and_then(times::zone))
+        } else {
+            None
+        };
+
         // An empty string counts as missing. Models that take no nulls get one in place of a null, so the inference
         // log may have either form.
         let present = || texts.as_string::<i32>().iter().flatten().filter(|text| !text.is_empty());
@@ -190,6 +205,9 @@ impl FeatureSet {
 
         if let ColumnValues::Categories(categories) = &mut feature.values {
             for text in present() {
+                let time =
+                    zone.as_ref().and_then(|zone| Some(WrittenTime::parse(text)?.spelled(zone.as_ref())));
+                let text = time.as_deref().unwrap_or(text);
                 let category = match text {
                     _ if categories.len() <= CATEGORIES_MAX => text,
                     // A baseline column with this many categories is dropped as an identifier, so stop counting.
@@ -288,7 +306,7 @@ mod tests {
             assert_eq!(read(copies, &DeclaredColumns::default()), once);
         }
         assert_eq!(
-            read(|_| 5, &DeclaredColumns { categorical: vec!["q".to_owned()], embeddings: Vec::new() }),
+            read(|_| 5, &DeclaredColumns { categorical: vec!["q".to_owned()], ..DeclaredColumns::default() }),
             None
         );
     }

@@ -31,6 +31,7 @@ pub mod single_request;
 pub mod sink;
 pub mod source;
 pub mod storage;
+mod times;
 mod typing;
 mod unknown_names;
 mod written_numbers;

@@ -200,6 +200,7 @@ where
 
         let sample = self.sample(&mut selected, before).await?.require_enough(before, &[])?;
         let earlier_repetition = self.find_repetition(&selected, &sample).await?;
+        let declared = &DeclaredColumns { times: self.outputs.time_inputs.clone(), ..declared.clone() };
         let mut before = features::read_baseline(&sample.paths(), declared).await?;
         require_columns(&declared.categorical, before.by_name.keys().map(String::as_str))?;
         leave_out_ignored(&mut before, self.ignored, &BTreeMap::new());
@@ -263,7 +264,8 @@ where
         };
 
         let kind_of = |logged: &str| {
-            let mut measured = reference.columns.iter().filter(|(_, column)| column.kind.is_some());
+            let mut measured =
+                reference.columns.iter().filter(|(_, it)| it.kind.is_some() || it.time.is_some());
             let (_, column) =
                 measured.find(|(name, _)| *name == logged || is_logged_as(logged, name, reference))?;
             kind_of(column)

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use starling_monitoring::inference_log::drift::drift_reference::TimeColumn;
 use starling_monitoring::inference_log::drift::drift_reference::{
     ColumnKind, ReferenceColumn, StoredMean, split_element,
 };
@@ -61,12 +62,16 @@ pub fn summarize(feature: &Feature, bins: usize, is_categorical: bool) -> Refere
     let column = |summary, count, missing| ReferenceColumn::new(summary, count, missing, String::new());
     let Some(Measured { kind, count, by_name, vectors, .. }) = &feature.measured else {
         let summarize = if is_categorical { Summary::from_categories } else { Summary::new };
-        return column(summarize(&feature.values, bins), feature.count(), feature.missing);
+        let mut counted = column(summarize(&feature.values, bins), feature.count(), feature.missing);
+        if let Some(Kind::Time(zone)) = &feature.kind {
+            counted.time = Some(TimeColumn { zone: zone.clone() });
+        }
+        return counted;
     };
     let (kind, vocabulary, bins) = match kind {
         Kind::Text(Vocabulary(filter)) => (ColumnKind::Text, &filter[..], bins),
         Kind::Image => (ColumnKind::Image, &[][..], bins),
-        Kind::Bytes => (ColumnKind::Bytes, &[][..], bins),
+        Kind::Bytes | Kind::Time(_) => (ColumnKind::Bytes, &[][..], bins),
         Kind::Embedding => (ColumnKind::Embedding, &[][..], bins.min(embedding::BINS)),
     };
     let mut summarized = ReferenceColumn::default().with_vocabulary(vocabulary);
@@ -81,6 +86,9 @@ pub fn summarize(feature: &Feature, bins: usize, is_categorical: bool) -> Refere
 }
 
 pub(crate) fn kind_of(column: &ReferenceColumn) -> Option<Kind> {
+    if let Some(TimeColumn { zone }) = &column.time {
+        return Some(Kind::Time(zone.clone()));
+    }
     Some(match column.kind? {
         ColumnKind::Text => Kind::Text(Vocabulary(column.vocabulary()?)),
         ColumnKind::Image => Kind::Image,

@@ -25,7 +25,9 @@ use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use starling_domain::{ResourceKey, State};
+use starling_domain::codec::FEATURE_LEVEL_MIN;
+use starling_domain::models::INPUT_FORMS_SINCE;
+use starling_domain::{FeatureLevel, ResourceKey, State};
 use starling_resources::csv::Csv;
 use starling_resources::document::spec_of;
 use starling_resources::duration::ManifestDuration;
@@ -144,7 +146,8 @@ pub struct LabelSource {
     /// The column with the time of the outcome. A label then counts only for predictions that came before it.
     #[serde(default)]
     pub time: Option<String>,
-    /// The zone of times and dates that have none, such as `Europe/Berlin`. The default is UTC.
+    /// The zone of times and dates that have none, such as `Europe/Berlin`, also in the join key. The default for
+    /// `time` is UTC.
     #[serde(default)]
     pub time_zone: Option<String>,
     /// Chooses among several labels that follow a prediction. By default the newest counts, with a warning if they
@@ -181,12 +184,11 @@ impl LabelSource {
         if logged_fields.len() != by.len() {
             return Err(invalid("labels.loggedAs", "must name one field for each column in `by`"));
         }
-        for (field, is_set) in
-            [("labels.pick", self.pick.is_some()), ("labels.timeZone", self.time_zone.is_some())]
-        {
-            if is_set && self.time.is_none() {
-                return Err(invalid(field, "needs `labels.time`, the column with the time of the outcome"));
-            }
+        if self.pick.is_some() && self.time.is_none() {
+            return Err(invalid(
+                "labels.pick",
+                "needs `labels.time`, the column with the time of the outcome",
+            ));
         }
         if let Some(zone) = self.time_zone.as_ref().filter(|zone| starling_timing::time_zone(zone).is_err()) {
             return Err(invalid(
@@ -331,6 +333,11 @@ fn invalid(field: &str, problem: impl Into<String>) -> FieldError {
 impl Kind for Quality {
     const NAME: &'static str = "Quality";
     const PLURAL: &'static str = "qualities";
+
+    fn needs(&self) -> FeatureLevel {
+        let is_only_for_keys = |table: &LabelSource| table.time_zone.is_some() && table.time.is_none();
+        if self.table().is_some_and(is_only_for_keys) { INPUT_FORMS_SINCE } else { FEATURE_LEVEL_MIN }
+    }
 
     fn check(&self) -> Result<(), FieldError> {
         self.check_custom_metrics()?;

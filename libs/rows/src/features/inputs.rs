@@ -98,10 +98,7 @@ pub async fn read(
     let inputs_with_categories =
         inputs.iter().filter(|input| input.categories.is_some()).map(|input| input.name.clone());
     let categorical = declared.categorical.iter().cloned().chain(inputs_with_categories).collect();
-    let kinds = survey.kinds(
-        &DeclaredColumns { categorical, embeddings: declared.embeddings.clone() },
-        &multi_column_inputs,
-    )?;
+    let kinds = survey.kinds(&DeclaredColumns { categorical, ..declared.clone() }, &multi_column_inputs)?;
     columns().try_for_each(|(name, column)| features.add(name, column, kinds.get(name)))?;
     features.finish_baseline();
     Ok(TableInputs { features, rows: rows as u64, sources })

@@ -9,12 +9,14 @@ use datafusion::arrow::datatypes::{DataType, Float64Type};
 use starling_statistics::drift::mean_vector::VectorSum;
 use starling_statistics::drift::summary::GROUP_ROWS_MIN;
 use starling_statistics::drift::{ColumnValues, embedding};
+use starling_tensors::names::are_same_name;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::files::{FORMAT, LENGTH, NO_IMAGE};
 use super::texts::{self, TextSurvey, VOCABULARY_BYTES_MAX, Vocabulary};
 use super::{ELEMENTS_MAX, Feature};
 use crate::RowsError;
+use crate::times::WrittenTime;
 
 /// The share of a text's words that are not in the baseline's vocabulary. Only a rise counts as drift: the share also
 /// falls when the texts that built the vocabulary are sent again.
@@ -33,6 +35,8 @@ pub enum Kind {
     Image,
     Bytes,
     Embedding,
+    /// Dates or times, in this zone if it is known. They are not measured, but counted by value.
+    Time(Option<String>),
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -49,11 +53,15 @@ pub struct Measured {
 }
 
 /// Columns whose kind the user has named.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct DeclaredColumns {
     /// Their values are categories, also if they are many numbers or have several words.
     pub categorical: Vec<String>,
     pub embeddings: Vec<String>,
+    /// The model's time inputs, each with its zone if it has one.
+    pub times: BTreeMap<String, Option<String>>,
+    /// Whether times count by their spelling, because some node knows no other way.
+    pub has_times_as_text: bool,
 }
 
 /// Statistics from the first pass over a baseline.
@@ -61,6 +69,8 @@ pub struct DeclaredColumns {
 pub(super) struct Survey {
     texts: BTreeMap<String, TextSurvey>,
     vectors: BTreeMap<String, VectorSurvey>,
+    /// For each column of strings that has values, whether all are times.
+    are_times: BTreeMap<String, bool>,
 }
 
 #[derive(Debug, Default)]
@@ -105,7 +115,14 @@ impl Survey {
     pub(super) fn add(&mut self, name: &str, column: &ArrayRef) -> Result<(), RowsError> {
         if column.data_type().is_string() {
             let survey = self.texts.entry(name.to_owned()).or_default();
-            return for_each_text(column, |text| text.into_iter().for_each(|text| survey.add(text)));
+            let mut are_times = self.are_times.get(name).copied();
+            for_each_text(column, |text| {
+                let Some(text) = text else { return };
+                survey.add(text);
+                are_times = Some(are_times != Some(false) && WrittenTime::parse(text).is_some());
+            })?;
+            self.are_times.extend(are_times.map(|are_times| (name.to_owned(), are_times)));
+            return Ok(());
         }
         if !are_vectors(column) {
             return Ok(());
@@ -130,7 +147,7 @@ impl Survey {
     /// several columns of a table. They count as embeddings only if the user declares that.
     pub(super) fn kinds(
         &self,
-        DeclaredColumns { categorical, embeddings }: &DeclaredColumns,
+        DeclaredColumns { categorical, embeddings, times, has_times_as_text }: &DeclaredColumns,
         multi_column_inputs: &[&str],
     ) -> Result<BTreeMap<String, Kind>, RowsError> {
         if let Some(unknown) = embeddings.iter().find(|name| !self.vectors.contains_key(*name)) {
@@ -163,16 +180,27 @@ impl Survey {
         let vectors =
             self.vectors.iter().filter(is_embedding).map(|(name, _)| (name.clone(), Kind::Embedding));
 
-        Ok(texts.chain(vectors).collect())
+        let time_kind = |(name, are_times): (&String, &bool)| {
+            let kind = match times.iter().find(|(input, _)| are_same_name(input, name)) {
+                // An input without a zone converts offsets to UTC.
+                Some((_, zone)) => Kind::Time(Some(zone.as_deref().unwrap_or("UTC").to_owned())),
+                None if *are_times && !categorical.contains(name) => Kind::Time(None),
+                None => return None,
+            };
+            (!has_times_as_text).then(|| (name.clone(), kind))
+        };
+
+        Ok(texts.chain(vectors).chain(self.are_times.iter().filter_map(time_kind)).collect())
     }
 }
 
 impl Kind {
-    /// Whether a column has values of this kind.
+    /// Whether a column has values of this kind to measure.
     pub(super) fn fits(&self, column: &ArrayRef) -> bool {
         match self {
             Self::Text(_) => column.data_type().is_string(),
             Self::Embedding => are_vectors(column),
+            Self::Time(_) => false,
             Self::Image | Self::Bytes => super::files::has_file_facts(column),
         }
     }
@@ -219,6 +247,7 @@ impl Feature {
                         .for_each(|(name, it)| measured.add_number(name, Some(it)));
                 })?;
             }
+            Kind::Time(_) => {}
             Kind::Image | Kind::Bytes => {
                 // Files arrive already measured, as a struct. Its only text field is the format, null if missing.
                 let facts = column.as_struct();

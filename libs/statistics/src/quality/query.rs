@@ -48,6 +48,9 @@ pub struct QualityQuery {
     pub classes: Vec<String>,
     /// Without `classes`: the classes that the outputs of each version are known to have.
     pub version_classes: BTreeMap<String, Vec<ScoreClasses>>,
+    /// The zone of each time input that has one, in the newest version that takes the input.
+    #[serde(default)]
+    pub input_zones: BTreeMap<String, String>,
     /// The field whose value makes predictions dependent, such as a customer. By default it is the join key.
     pub unit: Option<String>,
     /// Also report each value of these fields, or each bin of those with many numbers.
@@ -109,7 +112,7 @@ pub struct LabelTable {
     pub logged_as: Vec<String>,
     /// The column with the time of the outcome.
     pub time: Option<String>,
-    /// The zone of times that have none; `None` for UTC.
+    /// The zone of times that have none. Without it, the time of the outcome is in UTC.
     pub time_zone: Option<String>,
     /// `None` picks the newest, and warns if this matters.
     pub pick: Option<Pick>,

@@ -11,7 +11,9 @@ use base64::engine::general_purpose::STANDARD;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use starling_domain::{LogIndex, Model, Resource, ResourceKey, State, Version};
+use starling_domain::codec::FEATURE_LEVEL_MIN;
+use starling_domain::models::INPUT_FORMS_SINCE;
+use starling_domain::{FeatureLevel, LogIndex, Model, Resource, ResourceKey, State, Version};
 use starling_resources::document::{API_VERSION, spec_of};
 use starling_resources::signals::{Monitored, Probe, Signal};
 use starling_resources::{FieldError, Kind, Subject, all_of};
@@ -78,6 +80,9 @@ pub struct ReferenceColumn {
     /// Set if the column is compared by measurements.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<ColumnKind>,
+    /// Set if the categories are dates or times, which are compared by value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time: Option<TimeColumn>,
     /// For a text column: a Bloom filter of the words that several texts share, in base64.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub vocabulary: String,
@@ -87,6 +92,14 @@ pub struct ReferenceColumn {
     /// For an embedding column: its mean vector.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mean: Option<StoredMean>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TimeColumn {
+    /// The zone of times without an offset, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 /// The mean of an embedding's distinct vectors, and their spread.
@@ -288,6 +301,11 @@ impl Monitored for DriftReference {
 impl Kind for DriftReference {
     const NAME: &'static str = "DriftReference";
     const PLURAL: &'static str = "driftreferences";
+
+    fn needs(&self) -> FeatureLevel {
+        let has_times = self.columns.values().any(|column| column.time.is_some());
+        if has_times { INPUT_FORMS_SINCE } else { FEATURE_LEVEL_MIN }
+    }
 
     fn check(&self) -> Result<(), FieldError> {
         let invalid = self.columns.iter().find_map(|(name, column)| Some((name, column.problem()?)));

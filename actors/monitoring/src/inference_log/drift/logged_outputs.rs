@@ -1,4 +1,4 @@
-//! Describes the outputs of a model's versions for drift detection.
+//! Describes the outputs and time inputs of a model's versions for drift detection.
 
 use std::collections::BTreeMap;
 
@@ -15,17 +15,21 @@ pub struct LoggedOutputs {
     classes: BTreeMap<String, BTreeMap<String, Vec<String>>>,
     /// The field names that the inference log drops or hashes.
     pub redacted: Vec<String>,
+    /// The time inputs, each with its zone in the newest version that takes it.
+    #[serde(default)]
+    pub time_inputs: BTreeMap<String, Option<String>>,
 }
 
 impl LoggedOutputs {
     pub fn new(redacted: Vec<String>) -> Self {
-        Self { classes: BTreeMap::new(), redacted }
+        Self { redacted, ..Self::default() }
     }
 
     pub fn from_state(state: &State, model: &str) -> Self {
         let mut outputs = Self::new(redacted_names(state, model));
         for version in state.models.get(model).into_iter().flat_map(|model| model.versions.values()) {
             outputs.add_version(version.label.as_str(), version.classes.as_deref().unwrap_or_default());
+            outputs.time_inputs.extend(version.input_forms.times.clone());
         }
         outputs
     }

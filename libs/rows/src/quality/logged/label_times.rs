@@ -9,6 +9,7 @@ use jiff::tz::{Offset, TimeZone};
 use starling_reason::Reason;
 
 use crate::RowsError;
+use crate::times::{DATE_BYTES, WrittenTime};
 
 pub(super) const MINUTE_US: i64 = 60_000_000;
 
@@ -52,8 +53,12 @@ impl TimeReader {
     }
 
     fn read_texts(&mut self, texts: &ArrayRef, advice: &str) -> Result<Vec<Option<LabelTime>>, RowsError> {
-        let time = |(text, micros): (Option<&str>, Option<i64>)| match (text, micros) {
-            (Some(text), Some(micros)) => Ok(Some(self.time(micros, !text.contains(':'), has_zone(text)))),
+        let time = |text: Option<&str>| match (text, text.and_then(WrittenTime::parse)) {
+            (Some(text), Some(time)) => {
+                let micros = time.instant_in(Some(&TimeZone::UTC)).map(Timestamp::as_microsecond);
+                Ok(micros
+                    .map(|micros| self.time(micros, text.trim().len() == DATE_BYTES, time.instant.is_some())))
+            }
             (Some(text), None) if !crate::typing::is_missing(text) => {
                 let describe = |value: &str| {
                     format!(
@@ -64,8 +69,7 @@ impl TimeReader {
             }
             _ => Ok(None),
         };
-        let micros = in_micros(texts)?;
-        texts.as_string::<i32>().iter().zip(&micros).map(time).collect()
+        texts.as_string::<i32>().iter().map(time).collect()
     }
 
     /// If the time has no zone, the caller must have parsed `micros` as UTC.
@@ -104,12 +108,6 @@ impl TimeReader {
 fn in_micros(column: &ArrayRef) -> Result<Int64Array, RowsError> {
     let times = cast(column, &DataType::Timestamp(TimeUnit::Microsecond, None))?;
     Ok(cast(&times, &DataType::Int64)?.as_primitive::<Int64Type>().clone())
-}
-
-/// Whether an offset or the name of a zone follows the time of day.
-fn has_zone(text: &str) -> bool {
-    let time_of_day = text.split_once(':').map_or("", |(_, rest)| rest);
-    time_of_day.contains(|letter: char| matches!(letter, '+' | '-') || letter.is_ascii_alphabetic())
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Float64Type};
 use futures::StreamExt;
+use jiff::tz::TimeZone;
 use starling_statistics::quality::{LabelCounts, LabelTable, Pick, UnusableCause, UnusableLabels};
 
 use super::codes::Codes;
@@ -57,6 +58,8 @@ impl Value {
 pub(super) struct JoinRules {
     /// For each field of the key, whether the inference log has it as a number.
     pub are_logged_as_numbers: Vec<bool>,
+    /// For each field of the key, the zone of its times.
+    pub zones: Vec<Option<TimeZone>>,
     /// The key identifies a request, which may have several rows.
     pub is_per_request: bool,
     /// The times of the predictions. Labels that can belong to none of them are not kept.
@@ -116,7 +119,9 @@ fn used_column(
 
 impl LabelIndex {
     fn new(rules: JoinRules) -> Self {
-        let key_fields = rules.are_logged_as_numbers.iter().copied().map(KeyField::new).collect();
+        let zones = rules.zones.iter().cloned().chain(std::iter::repeat(None));
+        let fields = rules.are_logged_as_numbers.iter().zip(zones);
+        let key_fields = fields.map(|(is_number, zone)| KeyField::new(*is_number, zone)).collect();
         Self { rules, key_fields, ..Self::default() }
     }
 

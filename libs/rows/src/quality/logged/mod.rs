@@ -40,7 +40,9 @@ use std::time::Duration;
 use datafusion::arrow::array::{ArrayRef, AsArray, Int64Array};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Int64Type};
+use starling_statistics::quality::LabelTable;
 use starling_statistics::quality::{Period, QualityQuery, QualityReport, Task, UnusableCause};
+use starling_tensors::names::are_same_name;
 use tokio::task::block_in_place;
 
 use self::bins::Bins;
@@ -203,7 +205,14 @@ impl QualityMeasurement<'_> {
         let version_classes =
             query.version_classes.values().flatten().flat_map(|it| it.classes.iter().chain(&it.picked));
         let classes = query.classes.iter().chain(version_classes);
+        let zone_of = |table: &LabelTable, field: &str| {
+            let input = field.strip_prefix("inputs.").unwrap_or(field);
+            let own = query.input_zones.iter().find(|(name, _)| are_same_name(name, input));
+            crate::times::zone(own.map(|(_, zone)| zone).or(table.time_zone.as_ref())?)
+        };
+        let zones = query.labels.iter().flat_map(|table| table.logged_as.iter().map(|it| zone_of(table, it)));
         JoinRules {
+            zones: zones.collect(),
             are_logged_as_numbers: key.iter().map(is_number).collect(),
             is_per_request: ["decision", "request_id"].iter().any(|id| key == [LogField::column(id)]),
             classes: classes.chain(&query.positive).chain(&query.missing).cloned().collect(),

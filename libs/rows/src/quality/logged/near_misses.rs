@@ -13,6 +13,7 @@ use super::keys::{FastMap, JoinKey, combined, with_row};
 use super::labels::LabelIndex;
 use crate::RowsError;
 use crate::inference_log::scan::{LogField, RowGroup, for_each_batch};
+use crate::times::WrittenTime;
 
 /// Maximum number of unknown keys that are checked for a near miss.
 const KEYS_MAX: usize = 100_000;
@@ -21,13 +22,18 @@ const KEYS_MAX: usize = 100_000;
 enum Cause {
     Padding,
     Case,
-    Midnight,
+    Offset,
     Zeros,
 }
 
 impl Cause {
     /// The two strings must have the same [`loose_fingerprint`]. `None` if they are the same key.
-    fn new(one: &str, other: &str, is_numeric: bool) -> Option<Self> {
+    fn new(one: &str, other: &str, field: &KeyField) -> Option<Self> {
+        if let Some((one, other)) = WrittenTime::parse(one).zip(WrittenTime::parse(other)) {
+            return (field.zone.is_none() && one.instant.is_some() != other.instant.is_some())
+                .then_some(Self::Offset);
+        }
+        let is_numeric = field.is_numeric();
         if JoinKey::from_text(one.as_bytes(), is_numeric) == JoinKey::from_text(other.as_bytes(), is_numeric)
         {
             return None;
@@ -38,8 +44,6 @@ impl Cause {
             Self::Padding
         } else if one.to_lowercase() == other.to_lowercase() {
             Self::Case
-        } else if without_midnight(one) == without_midnight(other) {
-            Self::Midnight
         } else {
             Self::Zeros
         })
@@ -49,26 +53,17 @@ impl Cause {
         match self {
             Self::Padding => "spaces before or after the key",
             Self::Case => "upper and lower case",
-            Self::Midnight => "the time 00:00:00, which only one side has after its dates",
+            Self::Offset => "an offset from UTC, which only one side has after its times",
             Self::Zeros => "leading zeros, which spreadsheets remove",
         }
     }
 }
 
-fn without_midnight(text: &str) -> &str {
-    let is_midnight = |time: &str| {
-        time.starts_with(['T', ' '])
-            && time[1..].trim_end_matches('Z').chars().all(|sign| "0:.+".contains(sign))
-    };
-    text.split_at_checked(10)
-        .filter(|(_, time)| time.contains("00:00") && is_midnight(time))
-        .map_or(text, |(date, _)| date)
-}
-
 /// A fingerprint that ignores every kind of difference in [`Cause`].
 fn loose_fingerprint(texts: &[&str]) -> u64 {
     texts.iter().fold(0, |all, text| {
-        let text = without_midnight(text.trim()).to_lowercase();
+        let text =
+            WrittenTime::parse(text).map_or_else(|| text.trim().to_lowercase(), |it| it.local.to_string());
         with_row(all, JoinKey::from_text(text.as_bytes(), true).fingerprint().cast_signed())
     })
 }
@@ -124,8 +119,7 @@ pub(super) fn find(
             let fingerprint = loose_fingerprint(&logged);
             let Some(label_key) = unknown.get(&fingerprint) else { continue };
             let mut fields = logged.iter().zip(label_key).zip(&labels.key_fields);
-            let cause = fields
-                .find_map(|((logged, label_key), field)| Cause::new(logged, label_key, field.is_numeric()));
+            let cause = fields.find_map(|((logged, label_key), field)| Cause::new(logged, label_key, field));
             causes.lock().extend(cause.map(|cause| (fingerprint, cause)));
         }
         Ok(())
@@ -136,8 +130,12 @@ pub(super) fn find(
 
     let at_least = if unknown.len() < KEYS_MAX { "" } else { "At least " };
     let note = |(cause, keys): (Cause, u64)| {
+        let advice = match cause {
+            Cause::Offset => "Set `labels.timeZone` to the zone of the times without one",
+            _ => "Correct the table, or convert the key with `labels.query`",
+        };
         format!(
-            "{at_least}{keys} keys of the labels match no prediction, and differ from a logged key only in {}. Correct the table, or convert the key with `labels.query`.",
+            "{at_least}{keys} keys of the labels match no prediction, and differ from a logged key only in {}. {advice}.",
             cause.describe()
         )
     };
@@ -173,11 +171,10 @@ mod tests {
             ("004217", "4217", Cause::Zeros),
             ("c-17  ", "c-17", Cause::Padding),
             ("AB17", "ab17", Cause::Case),
-            ("2025-03-01T00:00:00", "2025-03-01", Cause::Midnight),
-            ("2025-03-01 00:00:00+00:00", "2025-03-01", Cause::Midnight),
+            ("2025-03-01 00:00:00+00:00", "2025-03-01", Cause::Offset),
         ] {
             assert_eq!(
-                (loose_fingerprint(&[one]), Cause::new(one, other, false)),
+                (loose_fingerprint(&[one]), Cause::new(one, other, &KeyField::default())),
                 (loose_fingerprint(&[other]), Some(cause)),
                 "{one}"
             );

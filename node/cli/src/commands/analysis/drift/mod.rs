@@ -83,7 +83,11 @@ pub struct DriftArgs {
 
 impl DriftArgs {
     fn declared(&self) -> DeclaredColumns {
-        DeclaredColumns { categorical: self.categorical.clone(), embeddings: self.embedding.clone() }
+        DeclaredColumns {
+            categorical: self.categorical.clone(),
+            embeddings: self.embedding.clone(),
+            ..DeclaredColumns::default()
+        }
     }
 }
 
@@ -206,6 +210,7 @@ async fn logged_outputs(server: &str, model: &str) -> Result<LoggedOutputs, CliE
     };
     for version in models.iter().flat_map(|model| &model.versions) {
         outputs.add_version(&version.label, &output_classes::from_wire(&version.classes));
+        outputs.time_inputs.extend(version.time_inputs.iter().map(|it| (it.name.clone(), it.zone.clone())));
     }
     Ok(outputs)
 }

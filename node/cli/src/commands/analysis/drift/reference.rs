@@ -10,6 +10,7 @@ use clap::Args;
 use starling_api::client::ClientError;
 use starling_api::client::connection::{admin, new_request_id};
 use starling_domain::Signature;
+use starling_domain::models::InputForms;
 use starling_domain::resources::DOCUMENT_BYTES_MAX;
 use starling_monitoring::inference_log::drift::drift_reference::{
     ColumnKind, DriftReference, IS_IGNORED, IS_REDACTED,
@@ -71,11 +72,17 @@ pub(super) async fn summarize(
     args: &TableArgs,
     declared_columns: &DeclaredColumns,
 ) -> Result<DriftReference, CliError> {
-    let Header { ordinal, label, sha256, signature_json, .. } =
+    let Header { ordinal, label, sha256, signature_json, input_forms_json, .. } =
         version_header(server, model, version).await?;
     let signature: Signature = serde_json::from_str(&signature_json).map_err(|error| {
         CliError::No(format!("the signature that the node has sent cannot be read: {error}"))
     })?;
+    let forms = serde_json::from_str::<InputForms>(&input_forms_json).ok();
+    let declared_columns = &DeclaredColumns {
+        has_times_as_text: forms.is_none(),
+        times: forms.unwrap_or_default().times,
+        ..declared_columns.clone()
+    };
     let mut inputs =
         table_request::input_columns(&signature).into_iter().map(allow_missing_values).collect::<Vec<_>>();
     add_categories(server, ModelSampleRequest { model: model.to_owned(), ordinal }, &mut inputs).await?;

@@ -309,6 +309,7 @@ async fn measure_with(
     let databases = node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect();
     let inference = &node.running()?.inference;
     let known = |version: &Version| KnownVersion {
+        time_inputs: version.input_forms.times.clone(),
         label: version.label.to_string(),
         outputs: version.signature.outputs.clone(),
         classes: inference.classes(model, version),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use starling_domain::models::INPUT_FORMS_SINCE;
 use starling_domain::{Rejection, State, Version, VersionRef};
 use starling_engine::batching::declared_batching::declared_rows;
 use starling_proto::admin::pull_version_response::{Header, Part};
@@ -46,7 +47,11 @@ pub(crate) fn stream(
             signature_json: serde_json::to_string(&version.signature).unwrap_or_default(),
             packages: version.packages.as_deref().map(str::to_owned),
             json_outputs: version.json_outputs.clone(),
-            input_forms_json: serde_json::to_string(&version.input_forms).unwrap_or_default(),
+            input_forms_json: if applied.state.cluster.feature_level >= INPUT_FORMS_SINCE {
+                serde_json::to_string(&version.input_forms).unwrap_or_default()
+            } else {
+                String::new()
+            },
         };
 
         let read_error = |error: std::io::Error| {
