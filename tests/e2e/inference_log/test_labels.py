@@ -85,6 +85,24 @@ def stored_texts():
 
 
 class LabelsTest(unittest.TestCase):
+    def test_an_import_counts_every_row_and_reads_ids_that_pandas_wrote_as_floats(self):
+        serve("orders", {})
+        for order in range(1, 5):
+            predict("orders", order, id=str(order))
+        self.assertEqual(query("SELECT count(*) FROM orders"), ["4"])
+        (file := folder / "orders.csv").write_text("request_id,value\n1.0,1.5\n2,2.5\n03,3.5\n4.0,\n9.0,9.5\n")
+        done = attempt("feedback", "import", file, "--model", "orders")
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertIn("skipped as empty 1", done.stdout + done.stderr)
+        self.assertEqual(labelled("orders"), ["1,1.5,", "2,2.5,"])
+        apply("Quality", "orders", {"labels": "feedback", "task": "regression"})
+        self.assertIn("4 read, 2 matched, 2 with an unknown key", node.run("quality", "orders"))
+
+        file.write_text("request_id,value\n1,\n2,\n")
+        done = attempt("feedback", "import", file, "--model", "orders")
+        self.assertEqual(done.returncode, 1, done.stderr)
+        self.assertIn("none of the 2 rows has a value", done.stderr)
+
     def test_each_row_has_its_newest_label_once_also_after_a_crash(self):
         serve("newest", {})
         resent, corrected, retracted, restored, dated, postdated = (predict("newest", x) for x in range(6))

@@ -83,6 +83,17 @@ def attempt(*arguments, token=None):
 
 
 class DriftReferenceTest(unittest.TestCase):
+    def test_a_row_with_a_missing_boolean_is_in_the_reference(self):
+        serve("members")
+        rows = customers(600, seed=3)
+        send("members", rows)
+        rows["is_new"] = rows.is_new.astype("boolean").mask(rows.index % 5 == 0)
+        for name in "gaps.parquet", "gaps.csv":
+            found = drift("members", "--reference", table(rows, name))
+            self.assertEqual(drifted(found), {"is_new is missing"})
+            self.assertIn("is_new", by_column(found))
+            self.assertIn("of 600 rows", node.run("get", "driftreferences"))
+
     def test_a_stored_reference_finds_shifts_on_the_first_day_and_fires_alerts(self):
         serve("churn")
         train, live = customers(5000, seed=1), customers(800, seed=2)

@@ -1,10 +1,12 @@
 //! Samples a table as a drift baseline. Converts its rows to model inputs, as the inference log would store them.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use datafusion::arrow::array::{Array, ArrayRef, BooleanArray, RecordBatch};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
 use datafusion::arrow::compute::{filter, filter_record_batch};
+use datafusion::arrow::datatypes::Float64Type;
 use starling_statistics::drift::summary::scrambled;
 use starling_tensors::missing::without_missing_texts;
 use starling_tensors::{bytes_elements, media};
@@ -178,6 +180,15 @@ fn parts(
         let columns = from_tensors::columns(&tensors, rows, &[], &lists).map_err(RowsError::Refused)?;
         let mut columns =
             Vec::from_iter(columns.into_iter().map(|(field, column)| (field.name().clone(), column)));
+        // Booleans with missing values have become floats, and the log has them as booleans.
+        for (name, column) in &mut columns {
+            if let Some(floats) = column.as_primitive_opt::<Float64Type>()
+                && inputs.iter().any(|input| input.name == *name && input.element == Element::Bool)
+            {
+                let flags = floats.iter().map(|it| it.filter(|it| !it.is_nan()).map(|it| it != 0.0));
+                *column = Arc::new(BooleanArray::from_iter(flags));
+            }
+        }
         for tensor in file_tensors {
             columns.push((tensor.name, files::facts(bytes_elements::slices(&tensor.raw).map(Some))?));
         }

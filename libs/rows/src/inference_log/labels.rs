@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, Field, Schema, TimeUnit};
 use datafusion::catalog::TableProvider;
+use datafusion::functions::expr_fn::regexp_replace;
 use datafusion::logical_expr::{Expr, JoinType, cast, ident, lit};
 use datafusion::prelude::{DataFrame, SessionContext};
 use datafusion::scalar::ScalarValue;
@@ -124,6 +125,8 @@ async fn planned(
     let feedback = joined_or_empty(context, &feedback, &InferenceLogRows::Rewards(Vec::new()), &[]).await?;
     let feedback = from_models(context.read_table(feedback)?, recordings)?;
 
+    let (labels, predictions) = with_integer_ids(labels, predictions).await?;
+
     // Each placeholder switches on a step of `labels.sql` that scans the predictions. It becomes `false` if the step
     // would find nothing.
     let names_an_item = || ident("item_key").is_not_null();
@@ -145,6 +148,22 @@ async fn planned(
     }
     let plan = planner.state().create_logical_plan(&sql).await?;
     Ok(DataFrame::new(context.state(), plan))
+}
+
+/// Reads request ids as `JoinKey::from_text` does: `1030.0`, as pandas writes an id in a column with gaps, is `1030`.
+async fn with_integer_ids(
+    labels: DataFrame,
+    predictions: DataFrame,
+) -> Result<(DataFrame, DataFrame), RowsError> {
+    let id = || ident("request_id");
+    let has_point = || id().like(lit("%.%"));
+    let is_needed = has_any(&labels, has_point()).await?
+        || has_any(&labels, id().is_not_null()).await? && has_any(&predictions, has_point()).await?;
+    if !is_needed {
+        return Ok((labels, predictions));
+    }
+    let integer = || regexp_replace(id(), lit(r"^(-?(?:0|[1-9][0-9]*))\.0*$"), lit(r"\1"), None);
+    Ok((labels.with_column("request_id", integer())?, predictions.with_column("request_id", integer())?))
 }
 
 /// Keeps the rows of these models, in a table that all models share.

@@ -37,11 +37,15 @@ WITH sent AS (
   SELECT model, decision, "row", item_key, packed FROM packed WHERE decision IS NOT NULL
   UNION ALL
   -- If requests share an id, the label belongs to the last one before it, or else to the first one after it.
-  SELECT l.model, substr(coalesce(max(CASE WHEN r.made_at <= l.arrived THEN r.made END), min(r.made)), 21) AS decision,
+  -- Without any, it gets a prediction id that does not exist, so that it counts as unknown.
+  SELECT l.model,
+         coalesce(substr(coalesce(max(CASE WHEN r.made_at <= l.arrived THEN r.made END), min(r.made)), 21),
+                  concat('request ', l.request_id)) AS decision,
          l."row", l.item_key, l.packed
-  FROM packed AS l JOIN requests AS r ON l.model = r.model AND l.request_id = r.request_id
+  FROM packed AS l LEFT JOIN requests AS r ON l.model = r.model AND l.request_id = r.request_id
   WHERE {has_request_ids} AND l.request_id IS NOT NULL
   GROUP BY l.model, l.request_id, l."row", l.item_key, l.packed
+  HAVING count(r.made) > 0 OR count(l.decision) = 0
 ), of_rows AS (
   SELECT model, decision, "row", packed FROM resolved WHERE {has_row_labels} AND "row" IS NOT NULL
   UNION ALL

@@ -212,7 +212,7 @@ async fn version_header(server: &str, model: &str, version: &str) -> Result<Head
 
 /// Allows missing values in an input, so that a row with an empty cell still counts for the other columns.
 fn allow_missing_values(input: ColumnSpec) -> ColumnSpec {
-    ColumnSpec { takes_gaps: input.element != Element::Bool, ..input }
+    ColumnSpec { takes_gaps: true, ..input }
 }
 
 /// Names the inputs that the model never reads. If no node reports them, falls back to all optional inputs.

@@ -40,7 +40,8 @@ and \"flag\":
   {\"decision\": \"AQEB…\", \"value\": 1.5}
 It may also have \"row\", \"item\", \"model\", \"metric\", \"unit\", \"retract\": true and
 \"observed_at\": \"2026-11-25T12:00:00Z\". In a table, these are the names of the
-columns. Repeated feedback counts only once.
+columns. Repeated feedback counts only once. Items without an outcome are
+skipped.
 
 Examples:
   starling feedback import labels.ndjson
@@ -49,7 +50,7 @@ Examples:
 
 Exit codes:
   0  all items were accepted
-  1  some items were rejected; each is reported
+  1  some items were rejected, and each is reported; or none has an outcome
   2  the file cannot be read
   3  no node accepted the feedback within --timeout")]
 pub struct ImportArgs {
@@ -97,6 +98,8 @@ impl Batch {
 struct Summary {
     by_verdict: BTreeMap<&'static str, u64>,
     problems: u64,
+    /// The number of items without an outcome, such as orders that are still open.
+    empty: u64,
 }
 
 pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
@@ -152,6 +155,16 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
         );
     }
 
+    if summary.empty > 0 && summary.by_verdict.is_empty() {
+        return Err(CliError::No(format!(
+            "none of the {} rows has a value, a label or a flag; --map COLUMN=value names the column with the outcomes",
+            summary.empty
+        )));
+    }
+    if summary.empty > 0 {
+        summary.by_verdict.insert("skipped as empty", summary.empty);
+    }
+
     let totals: Vec<String> =
         summary.by_verdict.iter().map(|(name, count)| format!("{name} {count}")).collect();
     let totals = if totals.is_empty() { "the file has no feedback".to_owned() } else { totals.join(", ") };
@@ -176,6 +189,7 @@ async fn next_batch(items: &mut Items, summary: &mut Summary) -> Result<Batch, C
         && let Some(LocatedItem { location: position, item }) = items.next().await?
     {
         match item {
+            Ok(FeedbackItem { said: None, retract: false, .. }) => summary.empty += 1,
             Ok(item) => {
                 batch.locations.push(position);
                 batch.items.push(item);
