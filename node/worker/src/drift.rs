@@ -125,7 +125,7 @@ pub(super) async fn compare(
     let end_us = until_unix_us.unwrap_or_else(|| Timestamp::now().as_microsecond());
     logged.add_prediction_drift(&mut response, last, end_us).await;
     std::fs::write(out, response.encode_to_vec())?;
-    Ok(LogWorkReply::Done { rows: 0, columns: Vec::new() })
+    Ok(LogWorkReply::Done { rows: 0, columns: Vec::new(), notes: Vec::new() })
 }
 
 fn parse(reference: &str) -> Result<DriftReference, RowsError> {

@@ -80,9 +80,9 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
             };
 
             let recordings: Vec<_> = recordings.collect();
-            let QuerySummary { rows, columns } =
+            let QuerySummary { rows, columns, notes } =
                 write_query_result(&sql, &recordings, &extra_tables, format, &out).await?;
-            return Ok(LogWorkReply::Done { rows, columns });
+            return Ok(LogWorkReply::Done { rows, columns, notes });
         }
         LogWork::Drift { model, tables, reference, outputs } => {
             let found =
@@ -135,7 +135,7 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
             0
         }
     };
-    Ok(LogWorkReply::Done { rows, columns: Vec::new() })
+    Ok(LogWorkReply::Done { rows, columns: Vec::new(), notes: Vec::new() })
 }
 
 fn table(location: &str, name: &str) -> Result<InferenceLogTable, RowsError> {

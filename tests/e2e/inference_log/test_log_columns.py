@@ -8,6 +8,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+import duckdb
 import joblib
 import numpy as np
 import onnx_file
@@ -92,6 +93,66 @@ class LogNames(unittest.TestCase):
             return done.returncode == 0 and "decision" in done.stdout
 
         eventually("a request is logged", is_logged)
+
+    # For each input: its type and values in v1 and in v2, and the type of DuckDB that holds them all.
+    CHANGED = {  # noqa: RUF012
+        "amount": ("FP32", [10.5, None], "FP64", [5000.25, 0.1], "DOUBLE"),
+        "visits": ("INT8", [1, 2], "INT64", [2**40, 4], "BIGINT"),
+        "fee": ("INT64", [1, 2], "FP32", [0.5, None], "DOUBLE"),
+        "shop": ("INT64", [2**60 + 1, 2**60 + 2], "FP64", [7, None], "BIGINT"),
+        "zip": ("INT32", [10115, 7], "BYTES", ["01067", "7"], "VARCHAR"),
+    }
+
+    def serve_changed(self, model):
+        for label, at in ("v1", 0), ("v2", 2):
+            copies = [(name, f"{name}2", changed[at], [-1]) for name, changed in self.CHANGED.items()]
+            self.node.serve(model, label, onnx_file.identity(copies))
+        self.node.apply("Model", model, {"capture": {"audit": "required"}})
+
+    def send_changed(self, node, model, label):
+        columns = {name: changed[1 if label == "v1" else 3] for name, changed in self.CHANGED.items()}
+        rows = [dict(zip(columns, row)) for row in zip(*columns.values())]
+        eventually("it is served", lambda: node.post(f"/v1/models/{model}/versions/{label}:predict", rows)[0] == 200)
+        node.query(f"SELECT count(*) FROM {model}")
+        return rows
+
+    def assert_like_duckdb(self, model, rows):
+        sent = duckdb.connect()
+        sent.execute(f"CREATE TABLE t ({', '.join(f'{name} {it[4]}' for name, it in self.CHANGED.items())})")
+        sent.executemany("INSERT INTO t VALUES (?, ?, ?, ?, ?)", [list(row.values()) for row in rows])
+        for name in self.CHANGED:
+            sql = "SELECT count({0}) AS n, min({0}) AS low, max({0}) AS high, count(DISTINCT {0}) AS kinds FROM {1}"
+            expected = [dict(zip(["n", "low", "high", "kinds"], sent.sql(sql.format(name, "t")).fetchone()))]
+            self.assertEqual(self.node.query(sql.format(f"inputs.{name}", model)), expected)
+            self.assertEqual(self.node.query(sql.format(f"outputs.{name}2", f"(SELECT * FROM {model})")), expected)
+        self.assertEqual(
+            self.node.query(f"SELECT sum(inputs.amount) AS s FROM {model} WHERE inputs.fee < 1"), [{"s": 5000.25}]
+        )
+        self.assertEqual(
+            self.node.query(f"SELECT inputs.* FROM {model} WHERE inputs.visits = 1")[0].keys(), self.CHANGED.keys()
+        )
+
+    def test_a_name_has_the_rows_of_all_versions(self):
+        self.serve_changed("changed")
+        rows = [row for label in ("v1", "v2") for row in self.send_changed(self.node, "changed", label)]
+        self.assert_like_duckdb("changed", rows)
+        self.assertEqual(self.node.query("SELECT count(inputs.amount_float64) AS n FROM changed"), [{"n": 2}])
+        self.assertIn(
+            "TRY_CAST(inputs.zip AS DOUBLE)", self.node.attempt("query", "SELECT inputs.zip FROM changed").stderr
+        )
+        self.assertNotIn("note", self.node.attempt("query", "SELECT inputs.fee FROM changed").stderr)
+
+    @pytest.mark.long
+    def test_two_nodes_may_have_seen_the_types_in_opposite_orders(self):
+        other = Node("--join", self.node.peer)
+        self.addCleanup(other.stop)
+        self.serve_changed("opposite")
+        eventually("it logs", lambda: "opposite" in other.attempt("get", "captures").stdout)
+        order = [(self.node, "v1"), (other, "v2"), (other, "v1")]
+        self.assert_like_duckdb(
+            "opposite", [row for node, label in order for row in self.send_changed(node, "opposite", label)]
+        )
+        self.node.run("node", "remove", str(other.node_id()), "--yes")
 
     def test_each_name_has_its_own_column(self):
         values = {"T": 3, "t": -2, "plan=pro": 1, "plan_pro": 0, "monthly fee": 7, "Secret": 9}

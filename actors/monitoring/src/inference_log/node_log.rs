@@ -430,7 +430,10 @@ impl InferenceLogInner {
             other => other,
         };
         let (rows, columns) = match reply.map_err(with_notes)? {
-            LogWorkReply::Done { rows, columns } => (rows, columns),
+            LogWorkReply::Done { rows, columns, notes: own } => {
+                notes.extend(own);
+                (rows, columns)
+            }
             _ => (0, Vec::new()),
         };
 

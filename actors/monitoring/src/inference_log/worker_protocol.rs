@@ -347,6 +347,9 @@ pub enum LogWorkReply {
         /// Name and type of each column in the result of a query.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         columns: Vec<(String, String)>,
+        /// Remarks on the result of a query.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        notes: Vec<String>,
     },
     /// The result of [`LogWork::Drift`].
     Looked(DriftResult),

@@ -76,14 +76,10 @@ pub(super) fn assign<'a>(
     group_of.into_iter().map(|(name, group)| (name, column(name, group))).collect()
 }
 
-/// The columns that hold the values of a name, the newest first. Rows from before a collision are in the plain column.
-pub(super) fn for_name<'a>(fields: &'a [FieldRef], name: &str) -> Vec<&'a FieldRef> {
+/// The column that a query means by a name.
+pub(super) fn for_name<'a>(fields: &'a [FieldRef], name: &str) -> Option<&'a FieldRef> {
     let find = |column: &str| fields.iter().find(|field| field.name() == column);
-    match (find(&suffixed(name)), find(name)) {
-        (Some(new), Some(old)) if new.data_type() == old.data_type() => vec![new, old],
-        (_, Some(only)) | (Some(only), None) => vec![only],
-        (None, None) => find(&plain(name)).into_iter().collect(),
-    }
+    find(name).or_else(|| find(&suffixed(name))).or_else(|| find(&plain(name)))
 }
 
 /// The columns that hold the values of a name, in all their types.

@@ -174,6 +174,6 @@ pub(super) fn from_models(rows: DataFrame, recordings: &[LoggedTables]) -> Resul
     Ok(rows.filter(ident("model").in_list(models, false))?.limit(0, Some(ALL_ROWS))?)
 }
 
-async fn has_any(rows: &DataFrame, condition: Expr) -> Result<bool, RowsError> {
+pub(super) async fn has_any(rows: &DataFrame, condition: Expr) -> Result<bool, RowsError> {
     Ok(rows.clone().filter(condition)?.limit(0, Some(1))?.count().await? > 0)
 }

@@ -10,6 +10,7 @@ mod joined_tables;
 mod label_joins;
 pub mod labels;
 mod layout;
+mod merged_fields;
 mod missing;
 pub mod outcomes;
 pub mod parameters;
@@ -21,7 +22,6 @@ pub mod scan;
 pub mod scored_runs;
 mod search;
 mod shadowed;
-mod spoiled_columns;
 pub mod table;
 mod wildcards;
 

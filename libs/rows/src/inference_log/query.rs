@@ -28,10 +28,10 @@ use super::joined_tables::JoinedTables;
 use super::label_joins;
 use super::labels;
 use super::layout;
+use super::merged_fields;
 use super::missing;
 use super::requests::InferenceLogRows;
 use super::shadowed;
-use super::spoiled_columns;
 use super::table::InferenceLogTable;
 use super::wildcards;
 use crate::RowsError;
@@ -91,7 +91,8 @@ pub struct ExtraTables {
     pub named: Option<Vec<String>>,
     /// Models whose tables are on other nodes and were not copied for this query.
     pub elsewhere: Vec<String>,
-    /// A logged NaN is NULL only in filters, and stays in the result.
+    /// The rows go to a model or to drift detection. So a logged NaN is NULL only in filters, and no number becomes a
+    /// string.
     pub keeps_nan: bool,
 }
 
@@ -100,6 +101,7 @@ pub struct QuerySummary {
     pub rows: u64,
     /// Name and type of each column, such as `latency_us` and `integer`.
     pub columns: Vec<(String, String)>,
+    pub notes: Vec<String>,
 }
 
 /// Writes the result of a query to a file. Without a format, it is a human-readable table; JSON is written as
@@ -149,6 +151,16 @@ pub async fn write_query_result(
         add(&context, "events", events_table::open(events)?)?;
     }
 
+    let mut notes = Vec::new();
+    for (name, schema) in schemas.iter_mut().filter(|(name, _)| sql.contains(name.as_str())) {
+        let rows = context.table(quoted(name)).await?;
+        if let Some(merged) = Box::pin(merged_fields::merge(rows, sql, extra.keeps_nan)).await? {
+            add(&context, &quoted(name), merged.table)?;
+            *schema = merged.listed;
+            notes.extend(merged.notes);
+        }
+    }
+
     let state = context.state();
     let dialect = state.config().options().sql_parser.dialect;
     let mut statement = state.sql_to_statement(sql, &dialect)?;
@@ -161,13 +173,7 @@ pub async fn write_query_result(
             .map(|(name, _)| name.as_str());
         let tables_with_row = tables_with_row.chain([PREDICTIONS, labels_name]).map(str::to_owned).collect();
         label_joins::match_rows(statement.as_mut(), labels_name, tables_with_row);
-        // A column is spoiled if a rejected request created it with the wrong shape. Queries read its replacement.
-        let mut spoiled = HashMap::new();
-        for name in schemas.keys().filter(|name| sql.contains("inputs") && sql.contains(name.as_str())) {
-            let table = context.table_provider(quoted(name)).await?;
-            spoiled.insert(name.as_str(), Box::pin(spoiled_columns::find(&context, table)).await?);
-        }
-        wildcards::expand_wildcards(statement.as_mut(), &schemas, &spoiled);
+        wildcards::expand_wildcards(statement.as_mut(), &schemas);
     }
 
     let plan = match state.statement_to_plan(statement).await {
@@ -196,7 +202,7 @@ pub async fn write_query_result(
 
     let column = |field: &FieldRef| (field.name().clone(), type_name(field.data_type()).to_owned());
     let columns = schema.fields().iter().map(column).collect();
-    Ok(QuerySummary { rows: writer.finish(out)?, columns })
+    Ok(QuerySummary { rows: writer.finish(out)?, columns, notes })
 }
 
 fn type_name(data_type: &DataType) -> &'static str {
@@ -565,7 +571,7 @@ mod tests {
             ];
             let columns = columns.map(|(name, datatype)| (name.to_owned(), datatype.to_owned())).to_vec();
 
-            assert_eq!(answered, QuerySummary { rows: 3, columns });
+            assert_eq!(answered, QuerySummary { rows: 3, columns, notes: Vec::new() });
         }
     }
 
