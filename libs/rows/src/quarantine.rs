@@ -54,6 +54,7 @@ pub struct BadRow {
 #[derive(Debug, Default)]
 pub struct RowWarnings {
     empty_rows: AtomicU64,
+    other_lines: AtomicU64,
     short_rows: AtomicU64,
     missing: AtomicU64,
     lost_keys: Mutex<BTreeSet<String>>,
@@ -63,6 +64,10 @@ pub struct RowWarnings {
 impl RowWarnings {
     pub(crate) fn empty_row(&self) {
         self.empty_rows.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn other_lines(&self, lines: usize) {
+        self.other_lines.fetch_add(lines as u64, Ordering::Relaxed);
     }
 
     pub(crate) fn short_row(&self) {
@@ -109,6 +114,7 @@ impl RowWarnings {
     pub fn notes(&self) -> Vec<String> {
         let counters = [
             (&self.empty_rows, "rows without any value, skipped"),
+            (&self.other_lines, "lines with a total, a footnote or a repeated header, skipped"),
             (&self.short_rows, "rows that end early; their last columns are missing"),
             (&self.missing, "values such as '?' or '-', read as missing numbers"),
         ];

@@ -8,7 +8,7 @@ use super::form::CsvFormatOptions;
 use super::layout::{CsvLayout, Record, has_values, has_width, records, trim_delimiter};
 use super::preamble::{self, NO_ROWS};
 use super::rewritten::{Style, are_escaped};
-use super::{header, lone_quotes};
+use super::{ending, header, lone_quotes};
 use crate::column::ColumnTraits;
 use crate::number_format::{DecimalMark, NumberFormat};
 use crate::typing::{ColumnType, is_missing, is_missing_number, is_numeric_identifier};
@@ -16,15 +16,14 @@ use crate::typing::{ColumnType, is_missing, is_missing_number, is_numeric_identi
 /// Groups of digits with spaces between them are an identifier if all values have the same length of this
 /// many bytes or more, as telephone numbers do.
 const IDENTIFIER_BYTES_MIN: usize = 11;
-/// First words of a row that sums up the rows above it.
-const TOTALS: [&str; 6] = ["total", "totals", "grand total", "sum", "summe", "gesamt"];
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::source) struct CsvDialect {
     pub delimiter: u8,
     pub style: Style,
     /// Number of records before the first row: the column names and the lines above them.
     pub records_before_rows: usize,
+    /// The column names as the file has them.
+    pub header: Vec<String>,
     pub columns: Vec<CsvColumn>,
     /// The decimal marks that the values of some column show beyond doubt.
     pub marks: BTreeSet<DecimalMark>,
@@ -54,16 +53,19 @@ impl CsvDialect {
     ) -> Result<Self, String> {
         let layout = layout(lines, form)?;
         let read = |lines| records(lines, layout.delimiter, layout.style);
-        let mut all: Vec<Record> = read(lines).collect();
+        let mut all: Vec<Record> = read(lines.as_bytes()).collect();
         if layout.width == 1 {
             all.iter_mut().flatten().for_each(trim_delimiter);
         }
         let preamble = preamble::find(lines, &all, layout.width, form.names)?;
         let names = header::distinct(&preamble.names);
         let mut notes = preamble.notes;
-        let rows = rows_in(&all[preamble.first_row..], layout.width, names.len());
-        let further: Vec<Record> =
-            further.iter().flat_map(|lines| read(lines)).filter(|row| row.len() == layout.width).collect();
+        let rows = rows_in(&all[preamble.first_row..], layout.width, &preamble.names);
+        let further: Vec<Record> = further
+            .iter()
+            .flat_map(|lines| read(lines.as_bytes()))
+            .filter(|row| row.len() == layout.width)
+            .collect();
         let further: Vec<&Record> = further.iter().collect();
         let sample = |index: usize| (values_at(&rows, index), values_at(&further, index));
         let samples: Vec<(Vec<&str>, Vec<&str>)> = (0..names.len()).map(sample).collect();
@@ -86,31 +88,30 @@ impl CsvDialect {
             columns.push(column);
         }
 
-        // Row names are not a feature, even if they are numbers.
-        if let Some(column) = columns.first_mut()
-            && preamble.has_row_names
-        {
-            column.kind = ColumnType::Text;
-            column.traits = ColumnTraits::default();
-        }
-
         let delimiter = layout.delimiter;
         let style = layout.style;
         let records_before_rows = preamble.first_row;
-        Ok(Self { delimiter, style, records_before_rows, columns, marks, notes })
+        Ok(Self { delimiter, style, records_before_rows, header: preamble.names, columns, marks, notes })
     }
 }
 
-/// Returns the data rows. Leaves out rows with too many values, a final row of totals, and footnotes. `width` is the
-/// usual number of values in a record, and `columns` is the number of column names.
-fn rows_in(records: &[Record], width: usize, columns: usize) -> Vec<&Record> {
-    let last = records.iter().rposition(|record| record.len() >= width.min(columns) && has_values(record));
-    let end = match last {
-        Some(last) if is_total(records[last].iter().map(String::as_str)) => last,
+/// Returns the data rows. Leaves out rows with too many values, repeated headers, a total and footnotes. `width` is the
+/// usual number of values in a record.
+fn rows_in<'a>(records: &'a [Record], width: usize, header: &[String]) -> Vec<&'a Record> {
+    let columns = header.len();
+    let is_row = |record: &Record| {
+        record.len() >= width.min(columns) && has_values(record) && !ending::is_footnote(record, columns)
+    };
+    let is_total = |record: &Record| {
+        ending::begins_like_total(record) && ending::is_sum(record, records.iter().cloned())
+    };
+    let end = match records.iter().rposition(is_row) {
+        Some(last) if is_total(&records[last]) => last,
         Some(last) => last + 1,
         None => records.len(),
     };
-    records[..end].iter().filter(|row| row.len() <= columns || has_width(row, columns)).collect()
+    let rows = records[..end].iter().filter(|row| row.len() <= columns || has_width(row, columns));
+    rows.filter(|row| !header::is_repeated(header, row.iter().map(String::as_str))).collect()
 }
 
 /// Returns the values of a column that are not missing.
@@ -221,13 +222,6 @@ fn odd_value<'a>(values: impl Iterator<Item = &'a str>, format: NumberFormat) ->
     }
 }
 
-/// Whether the record is a total, which is not a row if it is at the end of the table.
-pub(super) fn is_total<'a>(mut record: impl Iterator<Item = &'a str>) -> bool {
-    let first = record.find(|cell| !cell.trim().is_empty()).unwrap_or_default();
-    let first = first.trim().trim_end_matches(':');
-    TOTALS.iter().any(|total| first.eq_ignore_ascii_case(total))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -243,14 +237,10 @@ mod tests {
     }
 
     #[test]
-    fn the_default_of_r_has_spaces_between_values_and_row_names() {
+    fn a_table_of_r_has_spaces_between_values() {
         use ColumnType::{Number, Text};
-        let (delimiter, names, kinds) =
-            detected("\"fee\" \"my plan\"\n\"1\" 2.5 \"a b\"\n\"2\" NA \"c\"\n\"3\" 3 \"d\"\n");
-        assert_eq!(
-            (delimiter, names.join(","), kinds),
-            (' ', "column_1,fee,my plan".to_owned(), vec![Text, Number, Text])
-        );
+        let (delimiter, names, kinds) = detected("\"fee\" \"my plan\"\n2.5 \"a b\"\nNA \"c\"\n3 \"d\"\n");
+        assert_eq!((delimiter, names.join(","), kinds), (' ', "fee,my plan".to_owned(), vec![Number, Text]));
     }
 
     #[test]
@@ -267,7 +257,7 @@ mod tests {
             ("with empty rows", "id,fee,plan\n,,\n1,2.5,a\n\n2,3,b\n,,\n", ','),
             ("with spaces", "id, fee, plan\n1, 2.5, \"a, c\"\n2, 3, b\n", ','),
             ("with a total", "id,fee,plan\n1,2.5,a\n2,3,b\nTotal:,5.5,\n", ','),
-            ("with units", "id,fee,plan\n,EUR,\n1,2.5,a\n2,3,b\n", ','),
+            ("joined", "id,fee,plan\n1,2.5,a\n\u{feff}id,fee,plan\n2,3,b\n", ','),
             ("with groups", "Key,,Value\nid,fee,plan\n1,2.5,a\n2,3,b\n", ','),
             ("with details", "sep=;\nYear:;2026;\nid;fee;plan\n1;2,5;a\n2;3;b\n", ';'),
             ("with a note below", "id;fee;plan\n1;2,5;a\n2;3;b\n\nSource: office\n", ';'),
@@ -284,7 +274,6 @@ mod tests {
             ("a,b\n1,2,\n3,4,\n", &["a", "b"][..]),
             ("a,b,\n1,2\n3,4\n", &["a", "b"]),
             ("a,b,note\n1,2\n3,4\n", &["a", "b", "note"]),
-            ("\"a\",\"b\"\n\"1\",5,6\n\"2\",7,8\n", &["column_1", "a", "b"]),
             (",a\n0,5\n1,7\n", &["column_1", "a"]),
         ] {
             assert_eq!(
@@ -293,10 +282,14 @@ mod tests {
                 "{lines}"
             );
         }
-        assert_eq!(detected("a,b\n1,5,6\n2,7,8\n").2[0], ColumnType::Text);
-        let refused =
-            CsvDialect::new("a,b\n0.5,5,6\n0.5,7,8\n", &[], &CsvFormatOptions::default()).unwrap_err();
-        assert!(refused.starts_with("its header has 2 names and its rows have 3 values"), "{refused}");
+        for (lines, counts) in [
+            ("a,b\n0.5,5,6\n0.5,7,8\n", "2 names and its rows have 3"),
+            ("\"a\",\"b\"\n\"1\",5,6\n\"2\",7,8\n", "2 names and its rows have 3"),
+            ("\"a\"\n\"1\",5.5\n\"2\",7.5\n", "1 names and its rows have 2"),
+        ] {
+            let refused = CsvDialect::new(lines, &[], &CsvFormatOptions::default()).unwrap_err();
+            assert!(refused.starts_with(&format!("its header has {counts} values")), "{refused}");
+        }
     }
 
     #[test]

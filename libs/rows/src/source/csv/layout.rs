@@ -63,11 +63,15 @@ impl CsvLayout {
     }
 }
 
-pub(super) fn records(lines: &str, delimiter: u8, style: Style) -> impl Iterator<Item = Record> {
-    let lines: Box<dyn Read + '_> = if style.is_plain() {
-        Box::new(lines.as_bytes())
+pub(super) fn records<'a>(
+    lines: impl Read + 'a,
+    delimiter: u8,
+    style: Style,
+) -> impl Iterator<Item = Record> + 'a {
+    let lines: Box<dyn Read + 'a> = if style.is_plain() {
+        Box::new(lines)
     } else {
-        Box::new(RewritingReader::new(lines.as_bytes(), delimiter, style))
+        Box::new(RewritingReader::new(lines, delimiter, style))
     };
     let reader = ReaderBuilder::new()
         .delimiter(delimiter)
@@ -189,7 +193,7 @@ fn layout(lines: &str, delimiter: u8, style: Style, is_stated: bool) -> Option<C
 }
 
 fn sample_records(lines: &str, delimiter: u8, style: Style) -> Vec<Record> {
-    let records = records(lines, delimiter, style).take(SAMPLED_RECORDS);
+    let records = records(lines.as_bytes(), delimiter, style).take(SAMPLED_RECORDS);
     let records = records.filter(|record| has_values(record));
     let (details, others): (Vec<Record>, Vec<Record>) = records.partition(|record| is_metadata_line(record));
     if others.is_empty() { details } else { others }

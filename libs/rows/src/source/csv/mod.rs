@@ -10,6 +10,7 @@
 mod blocks;
 mod decimal_mark;
 mod dialect;
+mod ending;
 mod form;
 mod header;
 mod layout;
@@ -23,5 +24,6 @@ mod text_lines;
 pub(super) use self::blocks::{Block, CsvBlocks};
 pub(super) use self::decimal_mark::only as agreed_mark;
 pub(super) use self::dialect::CsvDialect;
+pub(super) use self::ending::cut_ending;
 pub use self::form::CsvFormatOptions;
 pub(super) use self::reader::{ColumnSelection, CsvReader};

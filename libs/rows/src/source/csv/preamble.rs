@@ -1,15 +1,12 @@
-//! Classifies the lines above the first row of a CSV table: titles, the header and a row of units.
+//! Classifies the lines above the first row of a CSV table: titles and the header.
 //!
 //! Lines are tried from the top, and `header::classify` compares each with the rows below it. A line with a name for
 //! every column ends the search. One that lacks names or reads like a title is only a provisional header, which a
 //! better line below may replace.
 
-use std::collections::HashSet;
-
 use super::header::{self, LineKind};
 use super::layout::{Record, has_values, has_width, is_metadata_line, is_phrase};
 use crate::number_format::any_number;
-use crate::typing::shortened;
 
 pub(super) const NO_ROWS: &str = "there are no rows in it";
 /// The number of lines in which the header is looked for.
@@ -24,8 +21,6 @@ pub(super) struct Preamble {
     pub first_row: usize,
     /// Reports which lines are not rows.
     pub notes: Vec<String>,
-    /// The first column has no name in the header, and holds the names of the rows, as R writes them.
-    pub has_row_names: bool,
 }
 
 /// A line that may be the header.
@@ -38,6 +33,8 @@ struct Candidate<'a> {
     columns: usize,
     /// The line has one value less than the rows.
     is_short: bool,
+    /// The line is short, and its first value is quoted.
+    is_quoted_name: bool,
     /// The line has another number of values than the rows, not counting empty ones at the end.
     is_ragged: bool,
     /// A name other than the first is empty.
@@ -65,12 +62,12 @@ impl<'a> Candidate<'a> {
         let is_ragged = is_short || names.len() > width || line.len() < columns;
         names.resize(names.len().max(columns), String::new());
         // R quotes the name of a single column, and titles are rarely quoted.
-        let is_quoted_name = || is_short && text.contains(&format!("\"{}\"", line[0]));
-        let is_caption = filled_width(line) == 1 && line[0].trim().contains(' ') && !is_quoted_name();
+        let is_quoted_name = is_short && text.contains(&format!("\"{}\"", line[0]));
+        let is_caption = filled_width(line) == 1 && line[0].trim().contains(' ') && !is_quoted_name;
         let is_phrase = is_caption || is_phrase(line) || line[0].starts_with("# ");
         // The first name may be empty, as that of a pandas index is.
         let has_empty_names = names.iter().skip(1).any(|name| name.trim().is_empty());
-        Self { index, line, names, columns, is_short, is_ragged, has_empty_names, is_phrase }
+        Self { index, line, names, columns, is_short, is_quoted_name, is_ragged, has_empty_names, is_phrase }
     }
 
     /// Whether at least half of the names are empty, as when a spreadsheet pads a title to the width of the table.
@@ -132,9 +129,8 @@ pub(super) fn find(
 
         let is_header = has_names.or_else(|| kind.is_header());
 
-        // A single cell above two columns is a title, unless the first column holds R's row names.
-        let is_word_above_table =
-            candidate.is_short && candidate.columns == 2 && !has_row_names(records, index, 2, width);
+        // A single cell above two columns is a title, unless it is quoted.
+        let is_word_above_table = candidate.is_short && candidate.columns == 2 && !candidate.is_quoted_name;
         if is_incomplete || is_word_above_table || (candidate.is_ragged && is_header != Some(true)) {
             // In a file without a header, this may be a row with some values missing.
             let has_number = candidate.line.iter().any(|cell| any_number(cell).is_some());
@@ -171,7 +167,7 @@ pub(super) fn find(
         (Some(header), _) => {
             let mut names = header.names.iter().filter(|name| !name.trim().is_empty());
             let is_assumed = has_names.is_none() && names.all(|name| any_number(name).is_some());
-            let mut preamble = with_header(records, header, width)?;
+            let mut preamble = with_header(header)?;
             let note = "its first line of numbers is read as column names; --csv names=no reads it as a row";
             preamble.notes.extend(is_assumed.then(|| note.to_owned()));
             Ok(preamble)
@@ -180,66 +176,29 @@ pub(super) fn find(
             let mut notes = Vec::from_iter(title_note(row.index));
             notes.push("its columns have no names; they are called column_1 and so on".to_owned());
             let names = vec![String::new(); row.names.len().min(width)];
-            Ok(Preamble { names, first_row: row.index, notes, has_row_names: false })
+            Ok(Preamble { names, first_row: row.index, notes })
         }
         (None, None) => Err(NO_ROWS.to_owned()),
     }
 }
 
-fn with_header(records: &[Record], header: Candidate<'_>, width: usize) -> Result<Preamble, String> {
-    let mut first_row = header.index + 1;
-    let mut notes = Vec::from_iter(title_note(header.index));
-    if let Some(index) = (first_row..records.len()).find(|index| has_values(&records[*index])) {
-        let mut units = records[index].clone();
-        if header.is_short && units.len() < width {
-            units.insert(0, String::new());
-        }
-
-        if header::is_units_row(
-            &units,
-            &rows_below(records, index, width).take(ROWS_COMPARED).collect::<Vec<_>>(),
-        ) {
-            let formatted: Vec<&str> =
-                units.iter().map(|unit| unit.trim()).filter(|unit| !unit.is_empty()).collect();
-            notes.push(format!(
-                "skipped the units below the column names: {}",
-                shortened(&formatted.join(", "))
-            ));
-            first_row = index + 1;
-        }
-    }
-
+fn with_header(header: Candidate<'_>) -> Result<Preamble, String> {
     if header.is_short {
-        if !has_row_names(records, first_row - 1, header.columns, width) {
-            let names = header.columns - 1;
-            let values = header.columns;
-            return Err(format!(
-                "its header has {names} names and its rows have {values} values, so it is not clear which column has no name; add the missing name to the header"
-            ));
-        }
-        notes.push(
-            "its header has no name for the first column, which is read as row names and called column_1"
-                .to_owned(),
-        );
+        let names = header.columns - 1;
+        let values = header.columns;
+        return Err(format!(
+            "its header has {names} names and its rows have {values} values, so it is not clear which column has no name; add the missing name to the header"
+        ));
     }
-
-    Ok(Preamble { names: header.names, first_row, notes, has_row_names: header.is_short })
+    Ok(Preamble {
+        names: header.names,
+        first_row: header.index + 1,
+        notes: Vec::from_iter(title_note(header.index)),
+    })
 }
 
 fn rows_below(records: &[Record], index: usize, width: usize) -> impl Iterator<Item = &Record> {
     records[index + 1..].iter().filter(move |row| has_width(row, width) && has_values(row))
-}
-
-/// Whether the rows after the index `above` begin with row names, which are distinct words or unsigned integers.
-/// Returns `false` if the last column is nearly empty, because that may be the column whose name the header lacks.
-fn has_row_names(records: &[Record], above: usize, columns: usize, width: usize) -> bool {
-    let rows: Vec<&Record> = rows_below(records, above, width).collect();
-    let mut seen = HashSet::new();
-    let is_name =
-        |name: &str| name.parse::<u64>().is_ok() || (!name.is_empty() && any_number(name).is_none());
-    let are_names = rows.iter().map(|row| row[0].trim()).all(|name| is_name(name) && seen.insert(name));
-    let filled = rows.iter().filter(|row| !row[columns - 1].trim().is_empty()).count();
-    are_names && filled * 4 >= rows.len()
 }
 
 fn title_note(lines: usize) -> Option<String> {

@@ -8,7 +8,8 @@ use serde_json::{Map, Value};
 
 use super::super::text::table::{RawRows, RowReader};
 use super::blocks::Block;
-use super::dialect::{CsvDialect, is_total};
+use super::dialect::CsvDialect;
+use super::header;
 use super::record::{RecordBuffer, RecordValues};
 use crate::RowsError;
 use crate::quarantine::RowWarnings;
@@ -36,7 +37,6 @@ pub(in crate::source) struct CsvReader<'a> {
 }
 
 /// Position of a record in its block, and in the file.
-#[derive(Clone, Copy)]
 struct RecordStart {
     byte: usize,
     line: u64,
@@ -106,17 +106,7 @@ impl RowReader for CsvReader<'_> {
 
         // The line number of each row.
         let mut numbers = Vec::new();
-
-        // The newest row, if it looks like a total. It is rejected if no row follows in the file.
-        let mut total = None;
-        loop {
-            let is_full = numbers.len() >= rows_max;
-            let before = self.next;
-
-            // If a full batch ends with a possible total, reading goes on to see whether another row follows.
-            if is_full && total.is_none() {
-                break;
-            }
+        while numbers.len() < rows_max {
             let Some(line) = self.read_record() else { break };
             let Some(values) = self.record.values() else {
                 reject(line, "the row is not valid UTF-8".to_owned(), Map::new())?;
@@ -126,15 +116,13 @@ impl RowReader for CsvReader<'_> {
                 self.wanted.passed.empty_row();
                 continue;
             }
+            if header::is_repeated(&self.dialect.header, values.iter()) {
+                self.wanted.passed.other_lines(1);
+                continue;
+            }
             if let Some(reason) = self.record_problem(values) {
                 reject(line, reason, self.by_name(values))?;
                 continue;
-            }
-            if is_full {
-                // This row starts the next batch.
-                total = None;
-                self.next = before;
-                break;
             }
 
             for (column, index) in columns.iter_mut().zip(&self.wanted.indexes) {
@@ -145,19 +133,9 @@ impl RowReader for CsvReader<'_> {
                 self.wanted.passed.short_row();
             }
             numbers.push(line.cast_signed());
-            total = is_total(values.iter()).then(|| (line, self.by_name(values)));
         }
 
-        if let Some((line, values)) = total
-            && self.block.is_last
-        {
-            numbers.pop();
-            reject(line, "the row is a total of the rows above, not data".to_owned(), values)?;
-        }
-
-        let finished =
-            |mut column: StringBuilder| Arc::new(column.finish().slice(0, numbers.len())) as ArrayRef;
-        let columns = columns.into_iter().map(finished).collect();
+        let columns = columns.iter_mut().map(|column| Arc::new(column.finish()) as ArrayRef).collect();
         Ok((!numbers.is_empty()).then_some(RawRows { columns, fed: Vec::new(), numbers }))
     }
 }
@@ -177,14 +155,9 @@ mod tests {
     }
 
     /// Returns the lines of the rows in each batch, and those of the rejected rows.
-    fn read(
-        text: &str,
-        wanted: &ColumnSelection,
-        rows_max: usize,
-        is_last: bool,
-    ) -> (Vec<Vec<i64>>, Vec<u64>) {
+    fn read(text: &str, wanted: &ColumnSelection, rows_max: usize) -> (Vec<Vec<i64>>, Vec<u64>) {
         let dialect = CsvDialect::new(text, &[], &CsvFormatOptions::default()).unwrap();
-        let block = Block { text: text.into(), line: 1, is_first: true, is_last };
+        let block = Block { text: text.into(), line: 1, is_first: true, is_last: true };
         let mut reader = CsvReader::new(block, &dialect, wanted);
         let mut lines = Vec::new();
         let mut rejected = Vec::new();
@@ -202,23 +175,22 @@ mod tests {
     #[test]
     fn a_row_may_end_early_and_an_empty_text_is_a_row() {
         let text = "id,x,note\n1,4,late\n2,12\n3\n,,\n4,8,paid\n";
-        assert_eq!(read(text, &wanted(1), 10, true), (vec![vec![2, 3, 6]], vec![4]));
+        assert_eq!(read(text, &wanted(1), 10), (vec![vec![2, 3, 6]], vec![4]));
         let one = ColumnSelection { width_min: 1, ..wanted(0) };
-        assert_eq!(read("text\ngood\n\"\"\n\nbad\n", &one, 10, true), (vec![vec![2, 3, 5]], vec![]));
+        assert_eq!(read("text\ngood\n\"\"\n\nbad\n", &one, 10), (vec![vec![2, 3, 5]], vec![]));
     }
 
     #[test]
-    fn rows_that_all_begin_like_a_total_come_in_bounded_batches_and_the_last_of_the_file_is_one() {
-        let text = "metric,fee\ntotal,1\ntotal,2\ntotal,3\ntotal,4\ntotal,5\n";
-        assert_eq!(read(text, &wanted(1), 2, true), (vec![vec![2, 3], vec![4, 5]], vec![6]));
-        assert_eq!(read(text, &wanted(1), 2, false), (vec![vec![2, 3], vec![4, 5], vec![6]], vec![]));
+    fn a_repeated_header_is_not_a_row_unless_it_could_be_one() {
+        assert_eq!(read("a,b\n1,2\na,b\n3,4\n5,6\n", &wanted(1), 2), (vec![vec![2, 4], vec![5]], vec![]));
+        assert_eq!(read(",0,1\n0,5,6\n1,7,8\n,0,1\n", &wanted(1), 10).0.concat().last(), Some(&4));
     }
 
     #[test]
     fn a_row_is_in_the_line_where_an_editor_shows_it() {
         let text = "a,b\n1,2\n\n3,4\n5,\"x\ny\"\n6,7\n";
         for text in [text.to_owned(), text.replace('\n', "\r\n"), text.trim_end().to_owned()] {
-            assert_eq!(read(&text, &wanted(1), 10, true).0, [[2, 4, 5, 7]], "{text}");
+            assert_eq!(read(&text, &wanted(1), 10).0, [[2, 4, 5, 7]], "{text}");
         }
     }
 }

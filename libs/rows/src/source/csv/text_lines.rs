@@ -38,6 +38,7 @@ impl CsvDialect {
             delimiter: NO_DELIMITER,
             style: Style { has_quotes: false, ..Style::PLAIN },
             records_before_rows: 0,
+            header: Vec::new(),
             columns: vec![column],
             marks: BTreeSet::new(),
             notes: is_recognised.then(|| note.to_owned()).into_iter().collect(),

@@ -18,10 +18,7 @@ use crate::RowsError;
 use crate::quarantine::Quarantine;
 use crate::source::format::{self, InputFormat};
 
-const SEEDS: u64 = 1_000;
-/// Additional seeds that have found bugs.
-const FURTHER_SEEDS: [u64; 12] =
-    [1_260, 1_824, 1_969, 2_036, 2_409, 2_769, 4_091, 4_732, 4_908, 7_046, 8_684, 11_074];
+const SEEDS: u64 = 2_000;
 const WORDS: [&str; 12] = [
     "Ada",
     "Müller",
@@ -37,8 +34,6 @@ const WORDS: [&str; 12] = [
     "south",
 ];
 const NAMES: [&str; 6] = ["fee", "Größe", "monthly total", "x1", "age", "price (net)"];
-const UNITS: [&str; 6] = ["kg", "EUR", "°C", "m/s", "%", "[mm]"];
-
 /// SplitMix64, so that a seed gives the same case with every version of every library.
 struct Random(u64);
 
@@ -76,9 +71,6 @@ enum RowNames {
     Absent,
     /// The header has an empty name above them.
     Pandas,
-    /// As R writes them: the header has no name above them, and they are numbers or words.
-    RNumbers,
-    RWords,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -114,7 +106,6 @@ struct Style {
     header_ends_with_delimiter: bool,
     rows_end_with_delimiter: bool,
     title: Title,
-    has_units: bool,
     encoding: Encoding,
     line_end: &'static str,
     has_last_line_end: bool,
@@ -138,8 +129,7 @@ impl Style {
     fn random(random: &mut Random) -> Self {
         let header =
             random.pick(&[Header::Words, Header::Words, Header::Counted, Header::Years, Header::Absent]);
-        let row_names =
-            [RowNames::Absent, RowNames::Absent, RowNames::Pandas, RowNames::RNumbers, RowNames::RWords];
+        let row_names = [RowNames::Absent, RowNames::Absent, RowNames::Pandas];
         use Encoding::{Utf8, Utf8WithMark, Utf16BeWithMark, Utf16Le, Utf16LeWithMark, Windows1252};
 
         let encoding =
@@ -163,7 +153,6 @@ impl Style {
                 Title::Padded,
                 Title::Details,
             ]),
-            has_units: header != Header::Absent && random.below(4) == 0,
             encoding,
             line_end: random.pick(&["\n", "\r\n", "\r"]),
             has_last_line_end: random.below(4) > 0,
@@ -329,18 +318,10 @@ impl Case {
             lines.push(heading(self.names.clone()));
         }
 
-        if style.has_units {
-            let unit =
-                |(column, unit): (&Column, &str)| column.mark.map(|_| unit.to_owned()).unwrap_or_default();
-            lines.push(heading(self.columns.iter().zip(UNITS).map(unit).collect()));
-        }
-
         for row in 0..self.rows() {
             let name = match style.row_names {
                 RowNames::Absent => None,
                 RowNames::Pandas => Some((row.to_string(), false)),
-                RowNames::RNumbers => Some(((row + 1).to_string(), true)),
-                RowNames::RWords => Some((format!("P{row}"), true)),
             };
             let values =
                 self.columns.iter().map(|column| (column.written[row].clone(), column.mark.is_none()));
@@ -358,18 +339,10 @@ impl Case {
     /// accept that one.
     fn imitates_another_table(&self) -> bool {
         let Self { style, columns, .. } = self;
-        let has_r_row_names = matches!(style.row_names, RowNames::RNumbers | RowNames::RWords);
-
-        // `a,b,` above `1,5,6` is a header whose last name is empty.
-        let fills_header =
-            has_r_row_names && style.header_ends_with_delimiter && !style.rows_end_with_delimiter;
 
         // The line `1,5` is read as one number if a line with a single cell is above it, and otherwise as two.
         let is_bare = style.quoting != Quoting::All && !style.rows_end_with_delimiter;
-        let has_one_cell_above = match style.header {
-            Header::Absent => style.title == Title::Line,
-            _ => columns.len() == 1 && has_r_row_names && style.quoting == Quoting::Minimal,
-        };
+        let has_one_cell_above = style.header == Header::Absent && style.title == Title::Line;
         let columns_look_like_one_number = style.delimiter == ',' && self.width() == 2 && has_one_cell_above;
         let has_comma = columns[0].marked().any(|value| value.contains(','));
         let number_looks_like_two_columns =
@@ -379,12 +352,6 @@ impl Case {
         let is_single_column = self.width() == 1;
         let has_title = matches!(style.title, Title::Line | Title::WithComma | Title::Padded);
         let has_title_as_name = is_single_column && has_title && style.header != Header::Words;
-
-        // Several words without quotes above two columns are a title.
-        let has_name_as_title = has_r_row_names
-            && columns.len() == 1
-            && style.quoting == Quoting::Minimal
-            && self.names[0].contains(' ');
         let has_value_as_name = is_single_column
             && matches!(style.header, Header::Counted | Header::Years)
             && (columns[0].is_integer() || columns[0].is_ambiguous());
@@ -400,10 +367,8 @@ impl Case {
                 _ => false,
             });
 
-        fills_header
-            || (is_bare && (columns_look_like_one_number || number_looks_like_two_columns))
+        (is_bare && (columns_look_like_one_number || number_looks_like_two_columns))
             || has_title_as_name
-            || has_name_as_title
             || has_value_as_name
             || breaks_convention
     }
@@ -503,7 +468,7 @@ async fn a_table_is_read_back_however_it_was_saved() {
     let mut read = 0;
     let mut refused = 0;
     let mut failures = Vec::new();
-    for (seed, case) in (0..seeds).chain(FURTHER_SEEDS).map(|seed| (seed, Case::random(seed))) {
+    for (seed, case) in (0..seeds).map(|seed| (seed, Case::random(seed))) {
         if case.imitates_another_table() {
             continue;
         }

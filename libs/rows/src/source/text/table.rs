@@ -7,6 +7,7 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Cursor;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -35,7 +36,7 @@ use crate::number_format::{DecimalMark, NumberFormat};
 use crate::quarantine::{BadRow, Quarantine, RowOrigin, values_of};
 use crate::sink::OutputTypes;
 use crate::source::csv::{
-    Block, ColumnSelection, CsvBlocks, CsvDialect, CsvFormatOptions, CsvReader, agreed_mark,
+    Block, ColumnSelection, CsvBlocks, CsvDialect, CsvFormatOptions, CsvReader, agreed_mark, cut_ending,
 };
 use crate::source::files::InputFile;
 use crate::source::json;
@@ -47,7 +48,7 @@ use crate::source::partition::PartitionColumn;
 use crate::source::row_origins::{self, RowOrigins};
 use crate::source::text::columns::{TextColumn, TextColumns};
 use crate::source::text::hidden_columns;
-use crate::source::text::opened::{OpenedText, scattered_lines};
+use crate::source::text::opened::{ByteSource, OpenedText, scattered_lines};
 use crate::typing::{ColumnType, typed};
 use crate::{RowsError, cores};
 
@@ -587,7 +588,19 @@ impl Scan {
         let formats =
             self.number_formats(&dialect, current.wanted.keys().copied().zip(&wanted.indexes), name)?;
         let current = OneFile { formats: &formats, ..current };
-        let read = |block: Block| -> Result<Vec<RecordBatch>, RowsError> {
+        let entire = text.complete.then(|| text.sample.clone());
+        let read_again = || match (&entire, current.file) {
+            (Some(text), _) => Ok(Some(Box::new(Cursor::new(text.clone())) as ByteSource)),
+            (None, Some(file)) => {
+                Ok(Some(OpenedText::open(&file.file, &inner.form, &Arc::default())?.read()))
+            }
+            (None, None) => Ok(None),
+        };
+        let read = |mut block: Block| -> Result<Vec<RecordBatch>, RowsError> {
+            if block.is_last {
+                let cut = cut_ending(&mut block, &dialect, read_again);
+                wanted.passed.other_lines(cut.map_err(|error| RowsError::file(name, error))?);
+            }
             let mut reader = CsvReader::new(block, &dialect, &wanted);
             std::iter::from_fn(|| self.next_batch(&mut reader, current).transpose()).collect()
         };
