@@ -63,7 +63,6 @@ pub use self::topic::{check_source, check_target};
 
 /// The keywords that `start` accepts besides a timestamp.
 const START_KEYWORDS: [&str; 3] = ["earliest", "latest", "committed"];
-const BAD_ROWS_MAX: u64 = 1_000;
 
 /// Batch or stream inference: scores rows with a model, and writes the predictions to a folder, table or
 /// topic.
@@ -141,7 +140,7 @@ pub struct Job {
     /// Only files that no earlier run has scored.
     #[serde(default)]
     pub only_new: bool,
-    /// A run fails if more rows than this cannot be scored. Default: 1,000.
+    /// A run fails if more rows than this cannot be scored. Default: 0.
     #[serde(default)]
     pub max_errors: Option<u64>,
     /// A cron schedule for runs: `0 3 * * *` is every night at three.
@@ -284,7 +283,7 @@ impl Job {
 
     /// Number of rows that a run may fail to score without failing itself.
     pub fn errors_max(&self) -> u64 {
-        self.max_errors.unwrap_or(BAD_ROWS_MAX)
+        self.max_errors.unwrap_or(0)
     }
 
     /// Addresses of a stream's input and output topic in this run.
@@ -368,6 +367,12 @@ impl Job {
     fn cron(&self) -> Option<schedule::Schedule<'_>> {
         Some(schedule::Schedule { expression: self.schedule.as_deref()?, zone: self.time_zone.as_deref() })
     }
+}
+
+/// Advises a limit that allows this number of bad rows. `setting` is the field or flag, up to its value.
+pub fn allowance_advice(bad_rows: u64, setting: &str) -> String {
+    let limit = 10_u64.saturating_pow(bad_rows.saturating_sub(1).max(10).ilog10() + 1);
+    format!("To skip up to {limit} such rows, set `{setting} {limit}`")
 }
 
 /// The classes for which an output gets a column each in tables and messages; `None` if it stays one list.

@@ -374,9 +374,10 @@ fn termination(parsed: &ParsedJob, stored: &StoredRun, now: SchedulerTime) -> Op
 
     // A run that is committing has passed this check, and must not fail because the limit was lowered since.
     if bad_rows > job.errors_max() && run.state != RunStage::Committing {
+        let advice = super::allowance_advice(bad_rows, "maxErrors:");
         return end(
             RunStage::Failed,
-            &format!("{bad_rows} rows could not be scored; maxErrors allows {}", job.errors_max()),
+            &format!("{bad_rows} rows could not be scored. Nothing was written. {advice}"),
         );
     }
 

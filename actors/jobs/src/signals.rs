@@ -32,8 +32,11 @@ impl Monitored for Job {
         (Signal::StreamLag, stream_lags),
         (Signal::StreamErrors, stream_errors),
     ];
-    const FINDINGS: &'static [(&'static str, Probe)] =
-        &[("jobRetrying", retrying_jobs), ("jobNeedsMap", jobs_without_map)];
+    const FINDINGS: &'static [(&'static str, Probe)] = &[
+        ("jobRetrying", retrying_jobs),
+        ("jobNeedsMap", jobs_without_map),
+        ("jobHasBadRows", jobs_with_bad_rows),
+    ];
 }
 
 fn subject(job: &Resource) -> ObjectRef {
@@ -94,6 +97,27 @@ fn jobs_without_map(cluster: &ClusterView<'_>) -> Vec<Reading> {
         run.warning.contains(TABLE_ORDER_WARNING).then(|| Reading::fact(subject(job), run.warning))
     };
     all_of::<Job>(cluster.state).filter_map(relies_on_order).collect()
+}
+
+/// Reports recurring jobs whose last run has succeeded with more bad rows than the next may have.
+fn jobs_with_bad_rows(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let would_fail = |resource: &Arc<Resource>| {
+        let runs = runs_of(resource);
+        let run =
+            runs.iter().map(|stored| &stored.run).rfind(|run| run.state.is_over() && !run.is_skipped())?;
+        let job = spec_of::<Job>(resource)?;
+        let recurs = !job.is_stream() && (job.schedule.is_some() || !run.asked.is_empty() || runs.len() > 1);
+        (recurs && run.state == RunStage::Done && run.bad_rows > job.errors_max()).then(|| {
+            let reason = format!(
+                "its last run skipped {} bad {}, which would now fail it; correct them, or set `maxErrors: {}`",
+                run.bad_rows,
+ if run.bad_rows == 1 { "row" } else { "rows" },
+                run.bad_rows.max(1_000)
+            );
+            Reading::fact(subject(resource), reason)
+        })
+    };
+    all_of::<Job>(cluster.state).filter_map(would_fail).collect()
 }
 
 fn missing_dates(cluster: &ClusterView<'_>) -> Vec<Reading> {

@@ -411,7 +411,10 @@ fn nodes_without_access_or_memory_get_no_work_and_too_many_bad_rows_end_a_run() 
     log.take(vec![reported]);
     log.look();
     let run = log.run("A");
-    assert_eq!(run.reason, "1001 rows could not be scored; maxErrors allows 1000");
+    assert_eq!(
+        run.reason,
+        "1001 rows could not be scored. Nothing was written. To skip up to 10000 such rows, set `maxErrors: 10000`"
+    );
     assert_eq!((run.state, run.bad_rows), (RunStage::Failed, 1_001));
 }
 

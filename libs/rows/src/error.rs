@@ -92,6 +92,8 @@ pub enum RowsError {
     TooManyBadRows {
         /// Number of bad rows allowed, and the problem with the last one.
         message: Reason,
+        /// Number of bad rows so far.
+        count: u64,
     },
     /// The model fails for all rows.
     #[error("the model failed: {0}")]
@@ -118,7 +120,7 @@ impl RowsError {
     /// Separates the description from the data that the message quotes.
     pub fn reason(&self) -> Reason {
         match self {
-            Self::Unusable(reason) | Self::TooManyBadRows { message: reason } => reason.clone(),
+            Self::Unusable(reason) | Self::TooManyBadRows { message: reason, .. } => reason.clone(),
             Self::File { path, reason } | Self::Storage { path, reason } => {
                 reason.clone().map(|text| format!("{path}: {text}"))
             }

@@ -19,7 +19,13 @@ use crate::RowsError;
 use crate::column::holds_images;
 use crate::written_numbers::WrittenNumbers;
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) const ENCODING_ADVICE: &str =
+    "name its encoding, as in --csv encoding=windows-1252 (`csv.encoding` in a job), or save it as UTF-8";
+const FIRST_ROWS_KEPT: usize = 3;
+/// A stored message has only the end of a longer name.
+const NAME_BYTES_MAX: usize = 120;
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RowOrigin {
     /// Name of the file, if it is known.
     pub file: Option<String>,
@@ -38,16 +44,59 @@ impl std::fmt::Display for RowOrigin {
     }
 }
 
+/// The kind of problem that a row has. Its text quotes nothing, so it may be stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Cause {
+    #[error("the row cannot be read")]
+    Unreadable,
+    #[error("the row is not UTF-8")]
+    Encoding,
+    #[error("the value does not have the type of its column")]
+    ColumnType,
+    #[error("the value does not fit the model's input")]
+    Input,
+    #[error("the model refuses the row, or fails on it")]
+    Model,
+}
+
 /// A row that could not be scored.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BadRow {
     pub origin: RowOrigin,
     /// The column at fault, if there is a single one.
     pub column: Option<String>,
+    pub cause: Cause,
     /// The problem: what was expected, and what was found.
     pub reason: String,
     /// Values of the row, as far as they could be read.
     pub values: Map<String, Value>,
+}
+
+impl BadRow {
+    /// Names the place and the problem. Only the quoted form has values.
+    fn message(&self) -> Reason {
+        let locate = |shorten: fn(&str) -> &str| {
+            let file = self.origin.file.as_deref().map(|file| shorten(file).to_owned());
+            let column = self.column.as_deref().map(|column| format!(", column '{}'", shorten(column)));
+            format!("{}{}", RowOrigin { file, ..self.origin }, column.unwrap_or_default())
+        };
+        let stored =
+            locate(|name| &name[name.ceil_char_boundary(name.len().saturating_sub(NAME_BYTES_MAX))..]);
+        Reason::quoting(
+            format!("{stored}: {}", self.cause),
+            format!("{}: {}", locate(|name| name), self.reason),
+        )
+    }
+
+    fn advice(&self) -> String {
+        match (self.cause, &self.column) {
+            (Cause::Encoding, _) => format!("; {ENCODING_ADVICE}"),
+            (Cause::ColumnType, Some(name)) => {
+                format!("; --text {name} (`text: [{name}]` in a job) reads it as text")
+            }
+            _ => String::new(),
+        }
+    }
 }
 
 /// Counts oddities that a user should know about, although they make no row bad.
@@ -140,8 +189,8 @@ pub struct Quarantine {
 #[derive(Default)]
 struct Collected {
     count: u64,
-    /// Position of the first bad row, and its error message.
-    first: Option<(RowOrigin, String)>,
+    /// The earliest bad rows in their order, each with its message.
+    first: Vec<(RowOrigin, Reason)>,
     file: Option<BufWriter<NamedTempFile>>,
     is_discarded: bool,
 }
@@ -170,13 +219,24 @@ impl Quarantine {
 
     /// Position and reason of the first bad row.
     pub fn first(&self) -> Option<String> {
-        self.collected.lock().first.as_ref().map(|(_, message)| message.clone())
+        self.collected.lock().first.first().map(|(_, message)| message.with_quotation().to_owned())
+    }
+
+    /// Position and cause of the earliest bad rows, without their values.
+    pub fn first_places(&self) -> Vec<String> {
+        self.collected.lock().first.iter().map(|(_, message)| message.description().to_owned()).collect()
     }
 
     /// Like [`Self::first`], without the position.
     pub(crate) fn first_reason(&self) -> Option<String> {
-        let (origin, message) = self.collected.lock().first.clone()?;
-        Some(message.strip_prefix(&origin.to_string())?.trim_start_matches([':', ',', ' ']).to_owned())
+        let (origin, message) = self.collected.lock().first.first().cloned()?;
+        Some(
+            message
+                .with_quotation()
+                .strip_prefix(&origin.to_string())?
+                .trim_start_matches([':', ',', ' '])
+                .to_owned(),
+        )
     }
 
     /// Adds a bad row. Fails if there are more than the maximum, which ends the run.
@@ -187,11 +247,6 @@ impl Quarantine {
         }
 
         collected.count += 1;
-        let message = match &row.column {
-            Some(column) => format!("{}, column '{column}': {}", row.origin, row.reason),
-            None => format!("{}: {}", row.origin, row.reason),
-        };
-
         if let Some(path) = &self.path {
             let line = json!({
                 "file": row.origin.file,
@@ -214,23 +269,21 @@ impl Quarantine {
         }
 
         if collected.count > self.max {
-            let description = match &row.column {
-                Some(column) => {
-                    format!("{}, column '{column}': the value does not fit the model's input", row.origin)
-                }
-                None => format!("{}: the row cannot be read, or the model refuses it", row.origin),
-            };
-            let message = Reason::quoting(description, message).map(|message| match self.max {
-                0 => message,
-                max => format!("more than {max} rows could not be scored; the last one: {message}"),
+            let message = row.message().map(|message| match self.max {
+                0 => format!("{message}{}", row.advice()),
+                max => format!(
+                    "more than {max} rows could not be scored; the last one: {message}{}",
+                    row.advice()
+                ),
             });
-            return Err(RowsError::TooManyBadRows { message });
+            return Err(RowsError::TooManyBadRows { message, count: collected.count });
         }
 
         // Bad rows arrive out of order, because several threads read and score a file.
-        let is_before = |first: &RowOrigin| row.origin.file == first.file && row.origin.number < first.number;
-        if collected.first.as_ref().is_none_or(|(first, _)| is_before(first)) {
-            collected.first = Some((row.origin, message));
+        let index = collected.first.partition_point(|(origin, _)| *origin <= row.origin);
+        if index < FIRST_ROWS_KEPT {
+            collected.first.insert(index, (row.origin.clone(), row.message()));
+            collected.first.truncate(FIRST_ROWS_KEPT);
         }
         Ok(())
     }
@@ -298,8 +351,13 @@ mod tests {
         for (file, number) in [("a.csv", 5), ("a.csv", 3), ("a.csv", 4), ("b.csv", 2)] {
             let origin = RowOrigin { file: Some(file.to_owned()), unit: "line", number };
             let reason = "'foo' is not a number".to_owned();
-            quarantine.take(BadRow { origin, column: None, reason, values: Map::new() }).unwrap();
+            quarantine
+                .take(BadRow { origin, column: None, cause: Cause::Input, reason, values: Map::new() })
+                .unwrap();
         }
         assert_eq!(quarantine.first().unwrap(), "a.csv, line 3: 'foo' is not a number");
+        let expected =
+            [3, 4, 5].map(|line| format!("a.csv, line {line}: the value does not fit the model's input"));
+        assert_eq!(quarantine.first_places(), expected);
     }
 }

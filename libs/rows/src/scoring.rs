@@ -21,7 +21,7 @@ use crate::inference_log::scored_runs::{RunLog, log_run};
 use crate::mapping::to_tensors::{self, InputValues};
 use crate::mapping::{InputColumns, Mapping, NeededKeys, from_tensors};
 use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
-use crate::quarantine::{BadRow, Quarantine};
+use crate::quarantine::{BadRow, Cause, Quarantine};
 use crate::source::{LocatedBatch, RowStream, Source};
 
 /// Largest size of the inputs for one run: many rows of numbers, or a few images.
@@ -142,9 +142,7 @@ pub async fn quarantine_all(source: Source, scorer: &RowScorer, reason: &str) ->
     while let Some(batch) = read.next().await {
         let batch = batch?;
         for row in 0..batch.len() {
-            let origin = batch.origin(row);
-            let values = batch.values(row);
-            scorer.quarantine.take(BadRow { origin, column: None, reason: reason.to_owned(), values })?;
+            scorer.reject(&batch, row, None, Cause::Model, reason.to_owned())?;
         }
     }
     Ok(())
@@ -165,12 +163,19 @@ impl RowScorer {
         let inputs = self.model.inputs();
         let feeds = &self.mapping.feeds;
         let (kept, mut invalid) = batch.output_types().convert_kept(batch.kept()?)?;
+        let mut cause = Cause::ColumnType;
 
         // Rejects the invalid rows and converts the rest again, until all remaining rows fit.
         let converted = loop {
             if !invalid.is_empty() {
                 for (row, (column, reason)) in &invalid {
-                    self.reject(batch, remaining[*row] as usize, Some(column.clone()), reason.clone())?;
+                    self.reject(
+                        batch,
+                        remaining[*row] as usize,
+                        Some(column.clone()),
+                        cause,
+                        reason.clone(),
+                    )?;
                 }
                 let fits: BooleanArray =
                     (0..current.num_rows()).map(|row| Some(!invalid.contains_key(&row))).collect();
@@ -188,7 +193,10 @@ impl RowScorer {
                     }
                     break converted;
                 }
-                Err(rows) => invalid = rows,
+                Err(rows) => {
+                    invalid = rows;
+                    cause = Cause::Input;
+                }
             }
         };
 
@@ -230,7 +238,7 @@ impl RowScorer {
                     }
                     Err(RunFailure::Model(reason)) => return Err(RowsError::Model(reason)),
                     Err(RunFailure::Rows(reason)) if count == 1 => {
-                        self.reject(batch, remaining[from] as usize, None, reason)?;
+                        self.reject(batch, remaining[from] as usize, None, Cause::Model, reason)?;
                     }
                     // One of the rows is at fault. The halves are scored separately to find it.
                     Err(RunFailure::Rows(_)) => {
@@ -338,9 +346,16 @@ impl RowScorer {
         batch: &LocatedBatch,
         row: usize,
         column: Option<String>,
+        cause: Cause,
         reason: String,
     ) -> Result<(), RowsError> {
-        self.quarantine.take(BadRow { origin: batch.origin(row), column, reason, values: batch.values(row) })
+        self.quarantine.take(BadRow {
+            origin: batch.origin(row),
+            column,
+            cause,
+            reason,
+            values: batch.values(row),
+        })
     }
 }
 

@@ -21,7 +21,7 @@ use starling_jobs::protocol::{
     WorkerRequest, WorkerTask,
 };
 use starling_jobs::run::{PARTITIONS_MAX, TABLE_ORDER_WARNING, UnknownCategories};
-use starling_jobs::{Delivery, Job, OnOutage, Write, dead_letters};
+use starling_jobs::{Delivery, Job, OnOutage, Write, allowance_advice, dead_letters};
 use starling_reason::Reason;
 use starling_rows::mapping::{MapOptions, TableOrder};
 use starling_rows::quarantine::Quarantine;
@@ -84,7 +84,10 @@ impl From<RowsError> for Failure {
         // An error of storage or of the model may be transient. An error in rows or columns is not.
         let is_transient = matches!(error, RowsError::Storage { .. } | RowsError::Model(_));
         // `logged` moves any quoted row data from the message to the node's log.
-        let reason = logged(&error.reason());
+        let mut reason = logged(&error.reason());
+        if let RowsError::TooManyBadRows { count, .. } = error {
+            reason = format!("{reason}. Nothing was written. {}", allowance_advice(count, "maxErrors:"));
+        }
         Self(if is_transient { Transient(reason) } else { Permanent(reason) })
     }
 }

@@ -17,7 +17,7 @@ use crate::RowsError;
 use crate::mapping::to_tensors::{self, InputValues};
 use crate::mapping::{InputColumns, Mapping, from_tensors};
 use crate::model::{ColumnSpec, Element, Tensor};
-use crate::quarantine::{BadRow, Quarantine};
+use crate::quarantine::{BadRow, Cause, Quarantine};
 use crate::source::{LocatedBatch, Source};
 
 /// From a larger table, a random sample of between half this size and this size is read.
@@ -138,7 +138,13 @@ fn convert(
                     let row = kept[row];
                     let origin = located.origin(row);
                     let values = located.values(row);
-                    quarantine.take(BadRow { origin, column: Some(column), reason, values })?;
+                    quarantine.take(BadRow {
+                        origin,
+                        column: Some(column),
+                        cause: Cause::Input,
+                        reason,
+                        values,
+                    })?;
                     is_kept[row] = false;
                 }
             }

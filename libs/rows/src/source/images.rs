@@ -20,7 +20,7 @@ use super::files::InputFile;
 use super::parquet::table::TableSummary;
 use super::partition::PartitionColumn;
 use super::row_origins::{self, RowOrigins};
-use crate::quarantine::{BadRow, Quarantine, RowOrigin};
+use crate::quarantine::{BadRow, Cause, Quarantine, RowOrigin};
 use crate::{RowsError, column};
 
 /// A batch ends with this many images, or once it has [`BATCH_BYTES`].
@@ -200,7 +200,13 @@ impl ImageScan {
         };
         let origin = RowOrigin { file: Some(file.name.clone()), unit: "row", number: 1 };
         let values = Map::from_iter([(PATH.to_owned(), Value::from(file.name.as_str()))]);
-        self.quarantine.take(BadRow { origin, column: Some(IMAGE.to_owned()), reason, values })?;
+        self.quarantine.take(BadRow {
+            origin,
+            column: Some(IMAGE.to_owned()),
+            cause: Cause::Unreadable,
+            reason,
+            values,
+        })?;
         Ok(None)
     }
 }

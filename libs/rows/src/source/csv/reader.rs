@@ -6,13 +6,13 @@ use datafusion::arrow::array::{ArrayRef, StringBuilder};
 use memchr::memchr_iter;
 use serde_json::{Map, Value};
 
-use super::super::text::table::{RawRows, RowReader};
+use super::super::text::table::{RawRows, Reject, RowReader};
 use super::blocks::Block;
 use super::dialect::CsvDialect;
 use super::header;
 use super::record::{RecordBuffer, RecordValues};
 use crate::RowsError;
-use crate::quarantine::RowWarnings;
+use crate::quarantine::{Cause, RowWarnings};
 
 /// The columns to read, and how to treat each row.
 pub(in crate::source) struct ColumnSelection {
@@ -96,11 +96,7 @@ impl<'a> CsvReader<'a> {
 }
 
 impl RowReader for CsvReader<'_> {
-    fn next_rows(
-        &mut self,
-        rows_max: usize,
-        reject: &mut dyn FnMut(u64, String, Map<String, Value>) -> Result<(), RowsError>,
-    ) -> Result<Option<RawRows>, RowsError> {
+    fn next_rows(&mut self, rows_max: usize, reject: Reject<'_>) -> Result<Option<RawRows>, RowsError> {
         let mut columns: Vec<StringBuilder> =
             self.wanted.indexes.iter().map(|_| StringBuilder::new()).collect();
 
@@ -109,7 +105,7 @@ impl RowReader for CsvReader<'_> {
         while numbers.len() < rows_max {
             let Some(line) = self.read_record() else { break };
             let Some(values) = self.record.values() else {
-                reject(line, "the row is not valid UTF-8".to_owned(), Map::new())?;
+                reject(line, Cause::Encoding, Cause::Encoding.to_string(), Map::new())?;
                 continue;
             };
             if !self.is_row(values) {
@@ -121,7 +117,7 @@ impl RowReader for CsvReader<'_> {
                 continue;
             }
             if let Some(reason) = self.record_problem(values) {
-                reject(line, reason, self.by_name(values))?;
+                reject(line, Cause::Unreadable, reason, self.by_name(values))?;
                 continue;
             }
 
@@ -161,7 +157,7 @@ mod tests {
         let mut reader = CsvReader::new(block, &dialect, wanted);
         let mut lines = Vec::new();
         let mut rejected = Vec::new();
-        let mut reject = |line, _, _| {
+        let mut reject = |line, _, _, _| {
             rejected.push(line);
             Ok(())
         };

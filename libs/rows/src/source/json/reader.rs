@@ -17,11 +17,12 @@ use serde_json::{Map, Value};
 
 use crate::RowsError;
 use crate::column::ColumnTraits;
+use crate::quarantine::Cause;
 use crate::source::json::absent_keys::{self, AbsentCells};
 use crate::source::json::key_order;
 use crate::source::text::columns::TextColumn;
 use crate::source::text::opened::ByteSource;
-use crate::source::text::table::{RawRows, RowReader};
+use crate::source::text::table::{RawRows, Reject, RowReader};
 use crate::typing::{ColumnType, shortened};
 
 const LINE_BYTES_MAX: u64 = 64 << 20;
@@ -225,11 +226,7 @@ impl<'a> NdjsonReader<'a> {
 }
 
 impl RowReader for NdjsonReader<'_> {
-    fn next_rows(
-        &mut self,
-        rows_max: usize,
-        reject: &mut dyn FnMut(u64, String, Map<String, Value>) -> Result<(), RowsError>,
-    ) -> Result<Option<RawRows>, RowsError> {
+    fn next_rows(&mut self, rows_max: usize, reject: Reject<'_>) -> Result<Option<RawRows>, RowsError> {
         loop {
             let mut lines = Vec::new();
             let mut line_bounds = vec![0];
@@ -281,7 +278,9 @@ impl RowReader for NdjsonReader<'_> {
                         let text = shortened(String::from_utf8_lossy(line).trim());
                         let values = serde_json::from_slice(line).unwrap_or_default();
                         let reason = format!("{text} cannot be read: {}", describe(&error));
-                        reject(number.cast_unsigned(), reason, values)?;
+                        let cause =
+                            if str::from_utf8(line).is_ok() { Cause::Unreadable } else { Cause::Encoding };
+                        reject(number.cast_unsigned(), cause, reason, values)?;
                     }
                 }
             }
@@ -369,8 +368,10 @@ mod tests {
             let tags = columns(lines.as_bytes()).unwrap().remove(0);
             let wanted = [&tags];
             let mut reader = NdjsonReader::new(Box::new(Cursor::new(lines)), &wanted, None);
-            let rows =
-                reader.next_rows(10, &mut |_, reason, _| Err(RowsError::Refused(reason))).unwrap().unwrap();
+            let rows = reader
+                .next_rows(10, &mut |_, _, reason, _| Err(RowsError::Refused(reason)))
+                .unwrap()
+                .unwrap();
             let read: Vec<_> = rows.columns[0].as_string::<i32>().iter().flatten().collect();
             assert_eq!(read, values.map(|value| value.trim_matches('"')));
         }
@@ -389,7 +390,7 @@ mod tests {
         let mut reader = NdjsonReader::new(Box::new(Cursor::new(LINES.to_owned())), &wanted, None);
         let mut bad = Vec::new();
         let rows = reader
-            .next_rows(100, &mut |line, reason, _| {
+            .next_rows(100, &mut |line, _, reason, _| {
                 bad.push((line, reason));
                 Ok(())
             })

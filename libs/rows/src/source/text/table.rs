@@ -33,7 +33,7 @@ use starling_tensors::categories::Cells;
 use crate::column::{self, ColumnTraits};
 use crate::mapping::NeededKeys;
 use crate::number_format::{DecimalMark, NumberFormat};
-use crate::quarantine::{BadRow, Quarantine, RowOrigin, values_of};
+use crate::quarantine::{BadRow, Cause, Quarantine, RowOrigin, values_of};
 use crate::sink::OutputTypes;
 use crate::source::csv::{
     Block, ColumnSelection, CsvBlocks, CsvDialect, CsvFormatOptions, CsvReader, agreed_mark, cut_ending,
@@ -86,13 +86,13 @@ pub(in crate::source) struct RawRows {
     pub numbers: Vec<i64>,
 }
 
+/// Takes the number of an invalid line, its problem, and its values as far as they could be read.
+pub(in crate::source) type Reject<'a> =
+    &'a mut dyn FnMut(u64, Cause, String, Map<String, Value>) -> Result<(), RowsError>;
+
 pub(in crate::source) trait RowReader: Send {
     /// The next rows; `None` at the end. Invalid lines go to `reject`.
-    fn next_rows(
-        &mut self,
-        rows_max: usize,
-        reject: &mut dyn FnMut(u64, String, Map<String, Value>) -> Result<(), RowsError>,
-    ) -> Result<Option<RawRows>, RowsError>;
+    fn next_rows(&mut self, rows_max: usize, reject: Reject<'_>) -> Result<Option<RawRows>, RowsError>;
 }
 
 #[derive(Debug)]
@@ -674,9 +674,9 @@ impl Scan {
         current: OneFile<'_>,
     ) -> Result<Option<RecordBatch>, RowsError> {
         let name = &self.inner.origins.files[current.index];
-        let mut reject = |line, reason, values| {
+        let mut reject = |line, cause, reason, values| {
             let origin = RowOrigin { file: Some(name.clone()), unit: "line", number: line };
-            self.inner.quarantine.take(BadRow { origin, column: None, reason, values })
+            self.inner.quarantine.take(BadRow { origin, column: None, cause, reason, values })
         };
         let rows = reader.next_rows(current.rows_max, &mut reject).map_err(|error| in_file(error, name))?;
         rows.map(|rows| self.batch(current, rows)).transpose()
@@ -764,7 +764,13 @@ impl Scan {
             let file = Some(inner.origins.files[current.index].clone());
             let origin = RowOrigin { file, unit: "line", number: numbers[row].cast_unsigned() };
             let values = values_of(&written, row);
-            inner.quarantine.take(BadRow { origin, column: Some(column), reason, values })?;
+            inner.quarantine.take(BadRow {
+                origin,
+                column: Some(column),
+                cause: Cause::ColumnType,
+                reason,
+                values,
+            })?;
         }
 
         Ok(filter_record_batch(&batch, &are_good)?)

@@ -114,7 +114,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "FILE")]
     pub(super) quarantine: Option<PathBuf>,
     /// Fail if more than this number of rows cannot be scored
-    #[arg(long, value_name = "ROWS", default_value_t = 1000)]
+    #[arg(long, value_name = "ROWS", default_value_t = 0)]
     pub(super) max_errors: u64,
     /// Version of the deployed model [default: the one with the most traffic]
     #[arg(long, default_value = "", hide_default_value = true)]

@@ -6,14 +6,15 @@ use starling_streams::{IncomingMessage, MessageScorer, OutgoingMessage};
 use starling_worker::scoring::stream_scorer::StreamScorer;
 use tokio::sync::mpsc;
 
+use super::summary::too_many_bad_rows;
 use crate::{CliError, output};
 
 /// Maximum number of lines that are scored together.
 const LINES_AT_ONCE: usize = 1_000;
 
-/// Scores JSON objects, one on each line, as they arrive. Reports lines that cannot be scored, and leaves
-/// them out.
-pub(super) async fn score_lines(mut scorer: StreamScorer) -> Result<(), CliError> {
+/// Scores JSON objects, one on each line, as they arrive. Up to `max_errors` lines that cannot be scored are
+/// reported and left out.
+pub(super) async fn score_lines(mut scorer: StreamScorer, max_errors: u64) -> Result<(), CliError> {
     let (sender, mut lines) = mpsc::channel(LINES_AT_ONCE);
     // A read of standard input cannot be cancelled, so it has a thread of its own.
     std::thread::spawn(move || {
@@ -26,6 +27,7 @@ pub(super) async fn score_lines(mut scorer: StreamScorer) -> Result<(), CliError
 
     let score_all = move || {
         let mut number = 0;
+        let mut refused = 0;
         let mut batch = Vec::new();
         while lines.blocking_recv_many(&mut batch, LINES_AT_ONCE) > 0 {
             let read = batch.drain(..).collect::<Result<Vec<Vec<u8>>, _>>();
@@ -40,10 +42,18 @@ pub(super) async fn score_lines(mut scorer: StreamScorer) -> Result<(), CliError
                 .collect();
             let predictions = scorer.score(&incoming).map_err(CliError::Local)?;
             let mut text = Vec::new();
+            let mut outcome = Ok(());
             for ((number, _), prediction) in numbered.iter().zip(predictions) {
                 match prediction {
                     OutgoingMessage::Message(value, _) => text.extend(value.into_iter().chain([b'\n'])),
-                    OutgoingMessage::Refused(reason) => output::note(&format!("line {number}: {reason}")),
+                    OutgoingMessage::Refused(reason) if refused == max_errors => {
+                        outcome = Err(too_many_bad_rows(&format!("line {number}: {reason}."), refused + 1));
+                        break;
+                    }
+                    OutgoingMessage::Refused(reason) => {
+                        refused += 1;
+                        output::note(&format!("line {number}: {reason}"));
+                    }
                     OutgoingMessage::Deletion | OutgoingMessage::TooLarge | OutgoingMessage::Outputs(_) => {}
                 }
             }
@@ -51,6 +61,7 @@ pub(super) async fn score_lines(mut scorer: StreamScorer) -> Result<(), CliError
             let pre_commit_hook = scorer.before_commit();
             pre_commit_hook().map_err(CliError::Local)?;
             output::print_text(&String::from_utf8_lossy(&text))?;
+            outcome?;
         }
         Ok(())
     };

@@ -117,13 +117,10 @@ fn spec(args: &RunArgs) -> Result<Value, CliError> {
     spec.insert("from".to_owned(), args.from.iter().map(|address| absolute(address)).collect());
     spec.insert("to".to_owned(), json!(absolute(args.to.as_deref().unwrap_or_default())));
 
-    // The default of `--max-errors` is left out.
-    if args.max_errors != 1_000 {
-        spec.insert("maxErrors".to_owned(), json!(args.max_errors));
-    }
     let mut add =
         |name: &str, value: Option<Value>| value.and_then(|value| spec.insert(name.to_owned(), value));
     add("version", (!args.version.is_empty()).then(|| json!(args.version)));
+    add("maxErrors", (args.max_errors > 0).then(|| json!(args.max_errors)));
     add("query", args.query.as_ref().map(|query| json!(query)));
     add("where", args.r#where.as_ref().map(|condition| json!(condition)));
     add("keep", args.options().keep.map(|columns| json!(columns)));

@@ -43,7 +43,12 @@ pub(super) fn print(
 }
 
 /// Prints which columns feed which inputs, then some predictions.
-pub(super) async fn dry_run(source: Source, scorer: RowScorer, threads: usize) -> Result<(), CliError> {
+pub(super) async fn dry_run(
+    source: Source,
+    scorer: RowScorer,
+    threads: usize,
+    max_errors: u64,
+) -> Result<(), CliError> {
     let inputs = scorer.model.inputs().iter().zip(&scorer.mapping.feeds);
     let rows = inputs.filter(|(input, _)| input.name != SENT_INPUT).map(|(input, feed)| {
         let from = match feed {
@@ -62,13 +67,17 @@ pub(super) async fn dry_run(source: Source, scorer: RowScorer, threads: usize) -
     score(source, scorer, threads, &mut answers).await?;
     output::print_line("")?;
     output::print_line(&render(&answers.0)?)?;
-    if let Some(first) = quarantine.first() {
-        output::note(&format!(
-            "{} of these rows could not be scored. The first: {first}",
-            quarantine.count()
-        ));
+    let Some(first) = quarantine.first() else { return Ok(()) };
+    let message = format!("{} of these rows could not be scored. The first: {first}", quarantine.count());
+    if quarantine.count() > max_errors {
+        return Err(too_many_bad_rows(&format!("{message}."), quarantine.count()));
     }
+    output::note(&message);
     Ok(())
+}
+
+pub(super) fn too_many_bad_rows(message: &str, count: u64) -> CliError {
+    CliError::No(format!("{message} {}", starling_jobs::allowance_advice(count, "--max-errors")))
 }
 
 struct Preview(Vec<RecordBatch>);

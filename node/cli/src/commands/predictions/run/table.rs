@@ -46,7 +46,7 @@ pub(super) async fn run_to_the_end(
         )));
     }
     if args.streams_lines() {
-        return lines::score_lines(create_scorer(server, &args).await?).await;
+        return lines::score_lines(create_scorer(server, &args).await?, args.max_errors).await;
     }
     if args.uses_topic() {
         return stream_here(server, args).await;
@@ -115,7 +115,9 @@ pub(super) async fn run_to_the_end(
     if let Some(explained) = &explained {
         scorer.model = Arc::clone(explained) as _;
     }
-    let Some(target) = target else { return summary::dry_run(source, scorer, threads()).await };
+    let Some(target) = target else {
+        return summary::dry_run(source, scorer, threads(), args.max_errors).await;
+    };
 
     let kept = KeptColumns { names: &scorer.mapping.kept, are_named: args.keep.is_some(), text: &args.text };
     let types = Box::pin(output_types(&target, &source, &selection, kept)).await?;
@@ -151,19 +153,19 @@ async fn score_and_write(
         output::note(&format!("warning: {warning}"));
     }
     let outcome = score(source, scorer, threads(), &mut writer).await;
-    let PredictionWriter { sink, progress, rows, .. } = writer;
+    let PredictionWriter { target, sink, progress, rows, .. } = writer;
     progress.finish();
 
     if let Err(error) = outcome {
         // The quarantine file is kept although the run failed, because it explains each bad row.
         let quarantine_path = quarantine.finish().ok().flatten();
-        return Err(match (CliError::from(error), quarantine_path) {
-            (CliError::No(reason), Some(path)) => CliError::No(format!(
-                "{reason}. All of them are in {}; --max-errors allows more",
-                path.display()
-            )),
-            (error, _) => error,
-        });
+        let RowsError::TooManyBadRows { count, .. } = error else { return Err(error.into()) };
+        let written = if target.path().is_some() { " Nothing was written." } else { "" };
+        let location = quarantine_path.map(|path| format!(" The bad rows so far are in {}.", path.display()));
+        return Err(summary::too_many_bad_rows(
+            &format!("{error}.{written}{}", location.unwrap_or_default()),
+            count,
+        ));
     }
 
     if rows == 0
@@ -260,7 +262,8 @@ pub(super) fn quarantine(args: &RunArgs, target: Option<&SinkTarget>) -> Result<
     {
         return Err(CliError::Local("--quarantine and --to name the same file".to_owned()));
     }
-    Ok(Quarantine::new(path, args.max_errors))
+    // A dry run shows its predictions before it applies the limit.
+    Ok(Quarantine::new(path, if args.dry_run { u64::MAX } else { args.max_errors }))
 }
 
 /// Returns a path such as `scores.parquet.bad-rows.ndjson`. If the predictions are a folder or one of its
