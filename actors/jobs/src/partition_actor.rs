@@ -8,7 +8,7 @@ use super::plan::EncodedPlan;
 use super::protocol::{ScoreTask, TaskOutput, WorkError, WorkerEvent, WorkerTask};
 use super::row_ranges::RowRanges;
 use super::run::Partition;
-use super::run::UnknownCategories;
+use super::run::{FIRST_BAD_ROWS_MAX, UnknownCategories};
 
 pub(super) struct PartitionActor;
 
@@ -72,6 +72,7 @@ impl PartitionState {
                 logged,
                 rows,
                 bad_rows,
+                first_bad_rows: self.ranges.first_bad_rows.clone(),
                 unknown_categories: self.ranges.unknown_categories.clone(),
                 warning: self.ranges.warning.clone(),
                 ..self.attempt.partition()
@@ -87,12 +88,14 @@ impl PartitionState {
     /// Returns an error if this attempt cannot continue.
     fn worker_finished(&mut self, result: Result<TaskOutput, WorkError>) -> Result<(), WorkError> {
         match (result, self.batch.take()) {
-            (Ok(TaskOutput::Scored { rows, bad_rows, unknown_categories, warning }), _) => {
+            (Ok(TaskOutput::Scored { rows, bad_rows, first_bad_rows, unknown_categories, warning }), _) => {
                 if !warning.is_empty() {
                     self.ranges.warning = warning;
                 }
                 self.ranges.unknown_categories =
                     UnknownCategories::sum([&self.ranges.unknown_categories, &unknown_categories]);
+                self.ranges.first_bad_rows.extend(first_bad_rows);
+                self.ranges.first_bad_rows.truncate(FIRST_BAD_ROWS_MAX);
                 self.ranges.scored(rows, bad_rows);
                 self.report(0, 0);
                 Ok(())

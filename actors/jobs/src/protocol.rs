@@ -191,6 +191,7 @@ pub enum TaskOutput {
         fed: String,
         /// Whether the plan records where the output is written.
         has_target: bool,
+        bad_rows_at: String,
         /// A warning for the user; empty if there is none.
         warning: String,
     },
@@ -204,6 +205,7 @@ pub enum TaskOutput {
     Scored {
         rows: u64,
         bad_rows: u64,
+        first_bad_rows: Vec<String>,
         #[serde(default)]
         unknown_categories: UnknownCategories,
         /// Empty if there is none.

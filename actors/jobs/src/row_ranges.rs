@@ -34,6 +34,7 @@ pub(super) struct RowRanges {
     pub written: Vec<String>,
     pub rows: u64,
     pub bad_rows: u64,
+    pub first_bad_rows: Vec<String>,
     pub unknown_categories: super::run::UnknownCategories,
     pub warning: String,
     crash_count: u32,

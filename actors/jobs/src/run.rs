@@ -21,6 +21,9 @@ pub const PARTITIONS_MAX: u64 = 1_000;
 /// Number of ended runs that the log keeps for each job, not counting those that have a [`Run::run_id`].
 pub const RUNS_KEPT: usize = 10;
 
+/// Length of [`Run::first_bad_rows`].
+pub(super) const FIRST_BAD_ROWS_MAX: usize = 3;
+
 /// Suffix of [`Run::reason`], after the user's name. It is the only sign in the Raft log that a user cancelled a run.
 pub const CANCELLED_SUFFIX: &str = " cancelled it";
 /// Prefix of [`Run::reason`] for a period that the schedule has skipped. Such a period is stored as a cancelled run.
@@ -114,6 +117,12 @@ pub struct Run {
     /// Rows that could not be scored. Set when the run ends.
     #[serde(default)]
     pub bad_rows: u64,
+    /// Place and cause of the earliest bad rows, without their values.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub first_bad_rows: Vec<String>,
+    /// The folder or table that has the bad rows once the run is done.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub bad_rows_at: String,
     #[serde(default, skip_serializing_if = "UnknownCategories::is_empty")]
     pub unknown_categories: UnknownCategories,
     /// Working time of all nodes together.
@@ -131,6 +140,12 @@ impl Run {
     /// Time from which the run has been due.
     pub fn due_since(&self) -> &str {
         if self.asked.is_empty() { &self.at } else { &self.asked }
+    }
+
+    /// Where the bad rows can be read; `None` if there are none, or the run is not done.
+    pub fn place_of_bad_rows(&self) -> Option<&str> {
+        let is_stored = self.state == RunStage::Done && self.bad_rows > 0 && !self.bad_rows_at.is_empty();
+        is_stored.then_some(&self.bad_rows_at)
     }
 
     /// Whether the run has ended without its output.
@@ -220,6 +235,9 @@ pub struct Partition {
     /// Rows that could not be scored.
     #[serde(default)]
     pub bad_rows: u64,
+    /// Place and cause of the earliest bad rows, without their values.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub first_bad_rows: Vec<String>,
     #[serde(default, skip_serializing_if = "UnknownCategories::is_empty")]
     pub unknown_categories: UnknownCategories,
     /// Working time of all nodes together.

@@ -10,6 +10,7 @@ use super::assignment::{Assignment, AssignmentKind};
 use super::attempt::Attempt;
 use super::protocol::{EncodedPlan, PlanTask, TaskOutput, WorkError, WorkerEvent, WorkerTask};
 use super::run::{Run, RunStage};
+use super::scheduler::OUTPUT_ADDRESS_BYTES_MAX;
 
 pub(super) struct RunActor;
 
@@ -57,7 +58,7 @@ fn updates(attempt: &Attempt, output: TaskOutput) -> Result<Vec<DetailUpdate>, W
     let Assignment { job, run, .. } = &*attempt.assignment;
     match output {
         TaskOutput::NothingNew => Ok(attempt.run_done("there was nothing new")),
-        TaskOutput::Planned { plan, parts, rows: expected_rows, fed, has_target, warning } => {
+        TaskOutput::Planned { plan, parts, rows: expected_rows, fed, has_target, bad_rows_at, warning } => {
             tracing::info!(job = %job.key.name, run = run.id, parts, inputs = fed, "a job's run is planned");
             let (plan, mut updates) = plan.store(job, run)?;
             let state = RunStage::Scoring;
@@ -70,6 +71,11 @@ fn updates(attempt: &Attempt, output: TaskOutput) -> Result<Vec<DetailUpdate>, W
                 expected_rows,
                 fed,
                 has_target,
+                bad_rows_at: if bad_rows_at.len() <= OUTPUT_ADDRESS_BYTES_MAX {
+                    bad_rows_at
+                } else {
+                    String::new()
+                },
                 warning,
                 ..attempt.run()
             }));

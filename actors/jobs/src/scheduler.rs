@@ -8,15 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use starling_domain::resources::DetailUpdate;
+use starling_domain::resources::{DetailUpdate, STATUS_BYTES_MAX};
 use starling_domain::{LogIndex, Resource};
 use starling_resources::locations::covers;
 
 use super::cron::{self, DueRuns};
 use super::logged_attempts::TOKENS;
 use super::run::{
-    Assignee, Partition, RUNS_KEPT, Run, RunStage, SKIPPED, StoredPartition, StoredRun, UnknownCategories,
-    active_run, delete_detail, format_time, id_after, next_id, partition_name, run_name, runs_of, set_detail,
+    Assignee, FIRST_BAD_ROWS_MAX, Partition, RUNS_KEPT, Run, RunStage, SKIPPED, StoredPartition, StoredRun,
+    UnknownCategories, active_run, delete_detail, format_time, id_after, next_id, partition_name, run_name,
+    runs_of, set_detail,
 };
 use super::{IfMissed, IfRunning, Job, periods, schedule, successor};
 
@@ -29,7 +30,7 @@ const STREAM_TRIES_MAX: u32 = 3;
 /// Number of ended runs that are kept for each job, among those that the caller has named with an id of their own.
 const NAMED_RUNS_KEPT: usize = 200;
 /// A longer output address is not stored in the run, whose size is limited.
-const OUTPUT_ADDRESS_BYTES_MAX: usize = 400;
+pub(super) const OUTPUT_ADDRESS_BYTES_MAX: usize = 400;
 /// Maximum number of runs of one job that have not ended.
 const RUNS_WAITING_MAX: usize = 2;
 /// The same limit for jobs whose runs read different files, because their addresses contain the time.
@@ -306,7 +307,8 @@ pub(super) fn end_run(
         warning = if warning.is_empty() { added.to_owned() } else { format!("{warning}. Also, {added}") };
     }
 
-    let run = Run {
+    let first_bad_rows = stored.parts.values().flat_map(|it| &it.part.first_bad_rows);
+    let mut run = Run {
         state,
         warning,
         on: None,
@@ -314,6 +316,7 @@ pub(super) fn end_run(
         has_started_commit: stored.run.has_started_commit || stored.run.state == RunStage::Committing,
         rows: sum(|part| part.rows),
         bad_rows: sum(|part| part.bad_rows),
+        first_bad_rows: first_bad_rows.take(FIRST_BAD_ROWS_MAX).cloned().collect(),
         unknown_categories: UnknownCategories::sum(
             stored.parts.values().map(|it| &it.part.unknown_categories),
         ),
@@ -321,6 +324,8 @@ pub(super) fn end_run(
         reason: reason.to_owned(),
         ..stored.run.clone()
     };
+    let is_too_large = |run: &Run| serde_json::to_string(run).is_ok_and(|text| text.len() > STATUS_BYTES_MAX);
+    while is_too_large(&run) && run.first_bad_rows.pop().is_some() {}
     set_detail(job, run_name(&stored.id), stored.index, &run)
 }
 

@@ -164,6 +164,7 @@ async fn plans_and_results_are_stored_as_older_nodes_store_them() {
             rows: None,
             fed,
             has_target: false,
+            bad_rows_at: String::new(),
             warning: String::new(),
         }))
         .unwrap();
@@ -176,6 +177,7 @@ async fn plans_and_results_are_stored_as_older_nodes_store_them() {
             Ok(TaskOutput::Scored {
                 rows: 7,
                 bad_rows: 1,
+                first_bad_rows: Vec::new(),
                 unknown_categories: Default::default(),
                 warning: String::new(),
             }),

@@ -224,7 +224,7 @@ impl Quarantine {
 
     /// Position and cause of the earliest bad rows, without their values.
     pub fn first_places(&self) -> Vec<String> {
-        self.collected.lock().first.iter().map(|(_, message)| message.description().to_owned()).collect()
+        self.collected.lock().first.iter().map(|(_, message)| message.to_string()).collect()
     }
 
     /// Like [`Self::first`], without the position.

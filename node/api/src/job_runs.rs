@@ -80,6 +80,8 @@ impl RunView {
             "state": run.state.name(),
             "rows": self.rows(),
             "badRows": self.bad_rows(),
+            "firstBadRows": self.run.first_bad_rows,
+            "badRowsAt": self.run.place_of_bad_rows(),
             "expectedRows": run.expected_rows,
             "version": text(&run.version),
             "output": text(&run.to),

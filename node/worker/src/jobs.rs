@@ -180,8 +180,17 @@ impl BatchJob {
         let parts = plan.parts() as u32;
         let rows = plan.rows();
         let has_target = plan.target.is_some();
+        let bad_rows_at = self.target.bad_rows_place();
         let warning = self.stored_warning(warnings);
-        Ok(TaskOutput::Planned { plan: EncodedPlan(plan.to_text()?), parts, rows, fed, has_target, warning })
+        Ok(TaskOutput::Planned {
+            plan: EncodedPlan(plan.to_text()?),
+            parts,
+            rows,
+            fed,
+            has_target,
+            bad_rows_at,
+            warning,
+        })
     }
 
     /// Loads the model, and selects the rows.
@@ -666,7 +675,13 @@ async fn score_part(
     let warnings = [&warning].into_iter().chain(log.iter().flat_map(|log| &log.warnings));
     let warning = Vec::from_iter(warnings.filter(|it| !it.is_empty()).map(String::as_str)).join(". Also, ");
     let unknown_categories = UnknownCategories(quarantine.passed().unknown_categories());
-    Ok(TaskOutput::Scored { rows, bad_rows: quarantine.count(), unknown_categories, warning })
+    Ok(TaskOutput::Scored {
+        rows,
+        bad_rows: quarantine.count(),
+        first_bad_rows: quarantine.first_places(),
+        unknown_categories,
+        warning,
+    })
 }
 
 /// Returns a hook that reports the rows of each batch to the node. `from` is the first row that is scored.

@@ -21,8 +21,13 @@ use crate::sink::{IfExists, RunKey, SinkTarget, as_json};
 pub(super) const RUNS: &str = "starling_runs";
 /// Column of the table of bad rows, with values such as `dt=2026-12-26/region=eu`.
 const PARTITION: &str = "partition";
+const BAD_ROWS_SUFFIX: &str = "_bad_rows";
 
 impl DatabaseAddress {
+    pub(crate) fn bad_rows_address(&self) -> String {
+        format!("{}{}/{}{BAD_ROWS_SUFFIX}", super::SCHEME, self.name, self.table)
+    }
+
     /// Writes the rows of a chunk to a table of its own, which replaces an earlier table of the same chunk. The table
     /// is complete or absent: the earlier one stays unless `is_complete` is set when the `rows` end.
     pub(crate) fn stage(
@@ -314,7 +319,7 @@ impl DatabaseAddress {
         target: &SinkTarget,
         parts: &[String],
     ) -> Vec<String> {
-        let table = format!("{}_bad_rows", self.table);
+        let table = format!("{}{BAD_ROWS_SUFFIX}", self.table);
         let table_schema = self.schema(session, &table).ok();
         let table = session.name(&table);
         let has_column = |name: &str| table_schema.as_ref().is_some_and(|it| it.index_of(name).is_ok());

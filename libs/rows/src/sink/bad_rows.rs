@@ -3,7 +3,7 @@
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::{IfExists, RunKey, SinkFormat, SinkTarget, delta};
+use super::{Destination, IfExists, RunKey, SinkFormat, SinkTarget, delta};
 use crate::RowsError;
 use crate::address::{PartitionValue, partition_value};
 use crate::storage::Folder;
@@ -12,6 +12,17 @@ const FOLDER: &str = "_bad_rows";
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
 /// A longer partition is left out of a file's name, which may have 255 bytes.
 const PREFIX_BYTES_MAX: usize = 160;
+
+impl SinkTarget {
+    /// The folder or table in which a job leaves its bad rows. The target must be resolved.
+    pub fn bad_rows_place(&self) -> String {
+        match &self.destination {
+            Destination::Folder(name) => format!("{}/{FOLDER}/", name.trim_end_matches('/')),
+            Destination::Table(table) => table.bad_rows_address(),
+            Destination::File(_) | Destination::Stdout => String::new(),
+        }
+    }
+}
 
 /// All partitions of a Delta table share one folder of bad rows.
 fn shares_folder(target: &SinkTarget) -> bool {

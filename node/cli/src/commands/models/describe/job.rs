@@ -39,6 +39,8 @@ pub fn summary(view: &RunView, now: Timestamp) -> String {
     if view.bad_rows() > 0 {
         phrases.push(format!("{} could not be scored", HumanCount(view.bad_rows())));
     }
+    phrases.extend(run.place_of_bad_rows().map(|address| format!("they are in {address}")));
+    phrases.extend(run.first_bad_rows.first().map(|first| format!("the first: {first}")));
     for (input, count) in &run.unknown_categories.0 {
         phrases
             .push(format!("{} values of '{input}' are not among the model's categories", HumanCount(*count)));
@@ -89,6 +91,10 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
     }
     if let Some(view) = runs.last().filter(|view| !view.run.warning.is_empty()) {
         lines.push(format!("warning: {}", view.run.warning));
+    }
+    if let Some(RunView { run, .. }) = runs.last() {
+        lines.extend(run.place_of_bad_rows().map(|address| format!("its bad rows are in {address}")));
+        lines.extend(run.first_bad_rows.iter().map(|row| format!("  {row}")));
     }
 
     let missing = RunView::missing_dates(job);

@@ -572,6 +572,8 @@ components:
         state: { type: string, enum: [waiting, planning, scoring, committing, done, failed, cancelled] }
         rows: { type: integer }
         badRows: { type: integer }
+        firstBadRows: { type: array, items: { type: string }, description: Place and cause of up to three bad rows. }
+        badRowsAt: { type: [string, "null"], description: The folder or table that has the bad rows of a run that is done. }
         expectedRows: { type: [integer, "null"] }
         version: { type: [string, "null"], description: The version of the model. }
         output: { type: [string, "null"], description: The job's `to` with its placeholders filled. }
