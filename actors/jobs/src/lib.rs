@@ -45,8 +45,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::tz::TimeZone;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::models::OutputClasses;
-use starling_domain::{ModelName, State, VersionRef};
+use starling_domain::{FeatureLevel, ModelName, State, VersionRef};
 use starling_resources::csv::Csv;
 use starling_resources::duration::ManifestDuration;
 use starling_resources::{FieldError, Kind, OneOrMany, Subject, locations};
@@ -63,6 +64,8 @@ pub use self::topic::{check_source, check_target};
 
 /// The keywords that `start` accepts besides a timestamp.
 const START_KEYWORDS: [&str; 3] = ["earliest", "latest", "committed"];
+/// From this level, all nodes know `allowEmpty`, and fill the placeholders in SQL by default.
+const SAFE_RUNS_SINCE: FeatureLevel = FeatureLevel::new(21);
 
 /// Batch or stream inference: scores rows with a model, and writes the predictions to a folder, table or
 /// topic.
@@ -143,6 +146,9 @@ pub struct Job {
     /// A run fails if more rows than this cannot be scored. Default: 0.
     #[serde(default)]
     pub max_errors: Option<u64>,
+    /// Let a run without rows replace output that has some.
+    #[serde(default)]
+    pub allow_empty: Option<bool>,
     /// A cron schedule for runs: `0 3 * * *` is every night at three.
     #[serde(default)]
     pub schedule: Option<String>,
@@ -323,11 +329,6 @@ impl Job {
         fields.into_iter().filter_map(|(field, sql)| Some((field, sql.as_ref()?)))
     }
 
-    /// Whether the job's `query` or `where` has a placeholder that is filled with the time of the run.
-    fn selects_by_time(&self) -> bool {
-        self.sql_with_placeholders().any(|(_, sql)| self.fill(sql, &run::Run::default()) != *sql)
-    }
-
     /// Whether the job reads a topic, and so runs until it is stopped.
     pub fn is_stream(&self) -> bool {
         self.from.all().iter().any(|address| address.starts_with(locations::TOPIC))
@@ -461,6 +462,7 @@ impl Job {
             ("where", self.filter.is_some()),
             ("query", self.query.is_some()),
             ("onlyNew", self.only_new),
+            ("allowEmpty", self.allow_empty.is_some()),
             ("placeholders", self.placeholders.is_some()),
             ("write", self.write.is_some_and(|write| write != Write::Append)),
             ("format", self.format.is_some()),
@@ -630,6 +632,10 @@ impl Kind for Job {
             }
         }
         Ok(())
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        if self.allow_empty.is_some() { SAFE_RUNS_SINCE } else { FEATURE_LEVEL_MIN }
     }
 
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {

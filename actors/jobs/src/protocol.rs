@@ -109,8 +109,8 @@ pub enum WorkerTask {
         /// The names under which the output was written.
         pieces: Vec<String>,
         plan: Option<EncodedPlan>,
-        /// Whether the output is empty because the input is filtered by the run's time, and no row has matched.
-        has_selected_nothing: bool,
+        /// Whether the run has no rows.
+        is_empty: bool,
     },
     /// Scores the messages of a topic until the process is ended.
     Consume { node: u64 },

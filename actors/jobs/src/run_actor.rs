@@ -5,7 +5,6 @@
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_domain::resources::DetailUpdate;
 
-use super::Job;
 use super::assignment::{Assignment, AssignmentKind};
 use super::attempt::Attempt;
 use super::protocol::{EncodedPlan, PlanTask, TaskOutput, WorkError, WorkerEvent, WorkerTask};
@@ -24,14 +23,13 @@ impl Actor for RunActor {
         myself: ActorRef<WorkerEvent>,
         mut attempt: Attempt,
     ) -> Result<Attempt, ActorProcessingErr> {
-        let Assignment { job, spec, run, kind } = &*attempt.assignment;
+        let Assignment { job, run, kind, .. } = &*attempt.assignment;
         let task = match (kind, EncodedPlan::load(job, run)) {
             (AssignmentKind::Commit, plan) => {
                 let parts = || run.parts.values().map(|stored| &stored.part);
-                let has_selected_nothing =
-                    parts().all(|part| part.rows == 0) && spec.as_ref().is_some_and(Job::selects_by_time);
+                let is_empty = parts().all(|part| part.rows == 0);
                 let part_names = parts().flat_map(|part| part.pieces.clone()).collect();
-                WorkerTask::Commit { pieces: part_names, plan, has_selected_nothing }
+                WorkerTask::Commit { pieces: part_names, plan, is_empty }
             }
             // A retried run already has a plan, and can continue it only if the input is still the same.
             (_, Some(plan)) => WorkerTask::Compare(plan),

@@ -220,16 +220,12 @@ async fn execute(request: WorkerRequest) -> Result<TaskOutput, Failure> {
             let plan = Plan::from_text(&task.plan.0)?;
             score_part(&request, &BatchJob::new(&request, Some(&plan)).await?, &plan, task).await
         }
-        WorkerTask::Commit { pieces: parts, plan, has_selected_nothing } => {
+        WorkerTask::Commit { pieces: parts, plan, is_empty } => {
             let plan =
                 plan.as_ref().ok_or_else(|| Failure(Permanent("the run's plan is gone".to_owned())))?;
             let batch = BatchJob::new(&request, Some(&Plan::from_text(&plan.0)?)).await?;
-            if *has_selected_nothing
-                && batch.job.write == Some(Write::Replace)
-                && sink::has_rows(&batch.target).await?
-            {
-                let reason = "the job's `query` or `where` selects no rows for this date, so the earlier output is kept";
-                return Err(Failure(Permanent(reason.to_owned())));
+            if *is_empty && batch.job.allow_empty != Some(true) {
+                sink::require_no_removal(&batch.target).await?;
             }
             sink::commit(&batch.target, &batch.run, parts).await?;
             Ok(TaskOutput::Committed)

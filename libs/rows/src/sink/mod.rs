@@ -32,7 +32,7 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::datatypes::SchemaRef;
 
 use self::delta::DeltaSink;
-pub use self::existing_rows::has_rows;
+pub use self::existing_rows::require_no_removal;
 use self::file::FileSink;
 use self::folder::FolderSink;
 pub use self::output_types::{KeptColumns, OutputLayout, OutputSelection, OutputTypes, TypeChoice};

@@ -211,7 +211,7 @@ mod tests {
             "Contact",
             "Alert: notify repeat runbook severity when",
             "Silence",
-            "Job: capture csv deadLetters delivery eventTime finishWithin format from ifMissed ifRunning keep map maxErrors model onOutage onlyNew outputs params partitionBy placeholders query replayForGates schedule scores start text timeColumn timeOffset timeZone to value values version versionColumn where write",
+            "Job: allowEmpty capture csv deadLetters delivery eventTime finishWithin format from ifMissed ifRunning keep map maxErrors model onOutage onlyNew outputs params partitionBy placeholders query replayForGates schedule scores start text timeColumn timeOffset timeZone to value values version versionColumn where write",
             "Token",
             "Capture: audit drop hash key retention sample",
             "Factors: background class direction groups output top",

@@ -110,6 +110,9 @@ pub struct RunArgs {
         PossibleValue::new("fail").help("Fail without writing anything"),
     ]))]
     pub(super) write: Option<Write>,
+    /// Let a run without rows replace output that has some
+    #[arg(long)]
+    pub(super) allow_empty: bool,
     /// File for rows that cannot be scored, with the reason [default: next to the output]
     #[arg(long, value_name = "FILE")]
     pub(super) quarantine: Option<PathBuf>,

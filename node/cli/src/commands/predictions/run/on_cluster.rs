@@ -121,6 +121,7 @@ fn spec(args: &RunArgs) -> Result<Value, CliError> {
         |name: &str, value: Option<Value>| value.and_then(|value| spec.insert(name.to_owned(), value));
     add("version", (!args.version.is_empty()).then(|| json!(args.version)));
     add("maxErrors", (args.max_errors > 0).then(|| json!(args.max_errors)));
+    add("allowEmpty", args.allow_empty.then_some(Value::Bool(true)));
     add("query", args.query.as_ref().map(|query| json!(query)));
     add("where", args.r#where.as_ref().map(|condition| json!(condition)));
     add("keep", args.options().keep.map(|columns| json!(columns)));

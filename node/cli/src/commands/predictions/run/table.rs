@@ -127,8 +127,18 @@ pub(super) async fn run_to_the_end(
         Box::new(source.share_read()),
         Arc::clone(&quarantine),
     );
-    let writer =
-        PredictionWriter { target, types, kept: scorer.mapping.kept.len(), sink: None, progress, rows: 0 };
+    let kept = scorer.mapping.kept.len();
+    let allows_empty = args.allow_empty;
+    let writer = PredictionWriter {
+        target,
+        allows_empty,
+        quarantine: &quarantine,
+        types,
+        kept,
+        sink: None,
+        progress,
+        rows: 0,
+    };
     score_and_write(source, scorer, writer, &quarantine).await?;
     if let Some(explained) = explained {
         explained.warn_of_failures();
@@ -144,7 +154,7 @@ fn row_limit(args: &RunArgs) -> Option<usize> {
 async fn score_and_write(
     source: Source,
     scorer: RowScorer,
-    mut writer: PredictionWriter,
+    mut writer: PredictionWriter<'_>,
     quarantine: &Quarantine,
 ) -> Result<(), CliError> {
     let started = Instant::now();
@@ -285,8 +295,10 @@ fn default_quarantine_path(output_path: &Path) -> PathBuf {
 }
 
 /// Opens the output only when the first predictions arrive, because they determine its columns.
-struct PredictionWriter {
+struct PredictionWriter<'a> {
     target: SinkTarget,
+    allows_empty: bool,
+    quarantine: &'a Quarantine,
     /// Number of columns that come from the input.
     kept: usize,
     types: Arc<OutputTypes>,
@@ -295,11 +307,15 @@ struct PredictionWriter {
     rows: u64,
 }
 
-impl RowReceiver for PredictionWriter {
+impl RowReceiver for PredictionWriter<'_> {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
         let (sink, layout) = match &mut self.sink {
             Some(open) => open,
             unopened => {
+                // Only a run without any rows begins with an empty batch. If all were bad, it fails for that reason.
+                if rows.num_rows() == 0 && self.quarantine.count() == 0 && !self.allows_empty {
+                    sink::require_no_removal(&self.target).await?;
+                }
                 let layout = OutputLayout::new(&self.types, &rows, self.kept)?;
                 layout.warnings.iter().for_each(|warning| warn(warning.with_quotation()));
                 layout.notice().inspect(|notice| output::note(notice));
