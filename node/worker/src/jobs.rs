@@ -116,7 +116,11 @@ impl BatchJob {
         let target = match plan.and_then(|plan| plan.target.clone()) {
             Some(planned) => SinkTarget::from_plan(planned)?,
             None => {
-                let target = target_of(&job.to, job.format, job.write)?;
+                let target = target_of(
+                    &job.to,
+                    job.format,
+                    job.write.or_else(|| job.only_new.then_some(Write::Append)),
+                )?;
                 let target = target.partitioned_by(job.partition_by.clone().unwrap_or_default())?;
                 let target = if plan.is_some() { target.with_older_nodes() } else { target };
                 target.resolve(job.keep.as_deref().unwrap_or_default()).await?

@@ -316,17 +316,21 @@ pub(super) fn has_rows(table: &DeltaTable, target: &SinkTarget) -> bool {
     files_in(table, target).iter().any(|file| file.num_records() != Some(0))
 }
 
-/// Under `IfExists::Refuse`, fails if the target's table or partition already has rows.
+/// Fails if the target's table or partition already has rows, unless the run is to append or to replace.
 pub(super) fn require_free(
     folder: &Folder,
     table: Option<&DeltaTable>,
     target: &SinkTarget,
 ) -> Result<(), RowsError> {
-    if target.existing != Some(IfExists::Refuse) || !table.is_some_and(|table| has_rows(table, target)) {
+    let may_change = matches!(target.existing, Some(IfExists::Append | IfExists::Replace));
+    if may_change || !table.is_some_and(|table| has_rows(table, target)) {
         return Ok(());
     }
     let what = if target.partition().is_entire_table() { "table" } else { "partition" };
-    Err(RowsError::file(&folder.name, format!("the {what} already exists")))
+    Err(RowsError::file(
+        &folder.name,
+        format!("the {what} already exists; --write append adds to it, --write replace empties it"),
+    ))
 }
 
 fn unsupported_features_message(features: &str) -> String {
@@ -521,7 +525,7 @@ pub(crate) mod tests {
     async fn a_table_takes_later_runs_whatever_kind_of_text_their_files_have() {
         let folder = tempfile::tempdir().unwrap();
         let to = folder.path().join("scores").display().to_string();
-        let target = SinkTarget::parse(&to, Some(SinkFormat::Delta), None).unwrap();
+        let target = SinkTarget::parse(&to, Some(SinkFormat::Delta), Some(IfExists::Append)).unwrap();
         let plans: ArrayRef = Arc::new(StringArray::from(vec!["a", "b"]));
         let vectors = FixedSizeListArray::from_iter_primitive::<Float32Type, _, _>(
             [Some(vec![Some(0.5), Some(1.0)]), None],

@@ -79,6 +79,7 @@ impl SinkTarget {
         }
         self.destination = Destination::Folder(root);
         self.format = Some(SinkFormat::Delta);
+        self.placement.is_in_delta_table = true;
         Ok(())
     }
 

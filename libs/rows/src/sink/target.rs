@@ -55,6 +55,7 @@ pub struct SinkTarget {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ResolvedTarget {
     pub is_resolved: bool,
+    pub is_in_delta_table: bool,
     /// Whether a node of an earlier release may write a chunk or commit them.
     pub is_shared_with_older_nodes: bool,
     /// The partition that the run writes. For Parquet files, it has the columns that appear only in folder names.
@@ -166,6 +167,11 @@ impl SinkTarget {
     /// Whether the run replaces a whole table. Only such a run may change the table's columns.
     pub(super) fn replaces_all(&self) -> bool {
         self.existing == Some(IfExists::Replace) && self.partition().is_entire_table()
+    }
+
+    /// Whether the resolved target is in a database, or in a Delta table that exists.
+    pub fn is_existing_table(&self) -> bool {
+        self.is_database() || self.placement.is_in_delta_table
     }
 
     pub fn is_database(&self) -> bool {

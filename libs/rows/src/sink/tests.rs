@@ -106,7 +106,8 @@ async fn a_delta_table_gets_all_rows_with_one_commit() {
     let folder = tempfile::tempdir().unwrap();
     let to = folder.path().join("scores");
     write(&to, Some(SinkFormat::Delta), None).await.unwrap();
-    write(&to, None, None).await.unwrap();
+    assert!(write(&to, None, None).await.unwrap_err().to_string().contains("--write append adds to it"));
+    write(&to, None, Some(IfExists::Append)).await.unwrap();
     let open = || async {
         deltalake_core::open_table(deltalake_core::ensure_table_uri(to.display().to_string()).unwrap())
             .await

@@ -103,7 +103,7 @@ pub struct RunArgs {
     /// Partition columns of a new Delta table
     #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
     pub(super) partition_by: Vec<String>,
-    /// What to do if the output exists [default: replace a file, append to a table, fail for a non-empty folder]
+    /// What to do if the output exists [default: replace a file, fail for a table or folder with rows]
     #[arg(long, value_parser = enum_parser::<Write>([
         PossibleValue::new("append").help("Keep the existing rows"),
         PossibleValue::new("replace").help("Replace them once the new output is complete"),

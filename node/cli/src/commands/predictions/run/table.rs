@@ -89,7 +89,7 @@ pub(super) async fn run_to_the_end(
         require_separate(input_paths, target.as_ref(), &quarantine).await?;
     }
 
-    if let Some(target) = target.as_ref().filter(|target| target.is_database()) {
+    if let Some(target) = target.as_ref().filter(|target| target.is_existing_table()) {
         starling_rows::sink::require_free(target).await?;
     }
 
