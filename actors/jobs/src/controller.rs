@@ -146,8 +146,7 @@ fn version_of(state: &State, job: &Job) -> Result<(String, String), String> {
         Some(version) => {
             version.parse::<VersionRef>().ok().and_then(|wanted| model.version(&wanted)).cloned()
         }
-        // The version with the most traffic, or the newest one if the model has no route.
-        None => state.favoured_version(model),
+        None => state.stable_version(model),
     };
     let version = version.ok_or_else(|| {
         format!("model '{}' has no version {}", job.model, job.version.as_deref().unwrap_or_default())

@@ -74,7 +74,7 @@ const SAFE_RUNS_SINCE: FeatureLevel = FeatureLevel::new(21);
 pub struct Job {
     /// The model.
     pub model: String,
-    /// The version. Default: the one with the largest weight when a run starts.
+    /// The version. Default: the stable one when a run starts.
     #[serde(default)]
     pub version: Option<String>,
     /// Files, patterns or folders of Parquet, Avro, CSV or JSON lines: `s3://…`, `gs://…`, `az://…`, or an

@@ -189,6 +189,13 @@ impl State {
         }
     }
 
+    /// The version for batch runs: a rollout's stable one until it is over, and otherwise the favoured one.
+    pub fn stable_version(&self, model: &Model) -> Option<Arc<Version>> {
+        let stable =
+            self.rollouts.owner_of(&model.name).and_then(|rollout| model.versions.get(&rollout.stable()));
+        stable.cloned().or_else(|| self.favoured_version(model))
+    }
+
     /// Decides a command without changing the state. Returns the resulting events, which are empty if the
     /// state already is as requested.
     pub fn decide(&self, context: &EntryContext, command: &Command) -> Result<Vec<Event>, Rejection> {

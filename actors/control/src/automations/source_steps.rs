@@ -101,7 +101,7 @@ impl SourceSteps {
         Ok(stable?)
     }
 
-    /// Downloads the model and pushes it, unless the version with the most traffic was already made from it.
+    /// Downloads the model and pushes it, unless the stable version was already made from it.
     pub(super) async fn push(
         &self,
         current: &AutomationState,
@@ -116,7 +116,7 @@ impl SourceSteps {
             .as_ref()
             .ok_or_else(|| StepError::permanent("there is no push"))?;
 
-        let live = state.models.get(&push.model).and_then(|model| state.favoured_version(model));
+        let live = state.models.get(&push.model).and_then(|model| state.stable_version(model));
         if let Some(live) = live.filter(|live| !matches!(live.phase, Phase::Failed(_)))
             && live.origin.as_ref().is_some_and(|origin| resolved.is_origin_of(origin.fingerprint()))
         {

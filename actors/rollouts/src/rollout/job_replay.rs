@@ -47,7 +47,7 @@ pub enum Replay {
 /// For each replayed job, the id of its newest successful run.
 type NewestRuns = BTreeMap<String, Option<String>>;
 
-/// The batch jobs that score with the version that has the most traffic.
+/// The batch jobs that score with the stable version.
 pub(super) fn following_jobs<'a>(
     state: &'a State,
     rollout: &'a Rollout,

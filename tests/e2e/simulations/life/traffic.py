@@ -149,7 +149,7 @@ def mistake(world, model, node, draw):
 
 
 def by_job(world, model, node, draw):
-    """A job looks nothing up, and runs the version with the most traffic."""
+    """A job looks nothing up, and runs the stable version."""
     name, parameters, rows = f"job-{world.number()}", draw_parameters(model, draw), draw_rows(world, model, draw, 60)
     table = pd.DataFrame(rows).astype({"visits": "Int64"})
     table = table.rename(columns={field: draw.choice(names) for field, names in SPELLINGS.items()})

@@ -25,7 +25,7 @@ Examples:
 pub struct FactorsArgs {
     /// Name of the model
     model: String,
-    /// One version, or two to compare [default: the version with the most traffic]
+    /// One version, or two to compare [default: the stable version]
     #[arg(num_args = 0..=2)]
     versions: Vec<String>,
     /// Output format

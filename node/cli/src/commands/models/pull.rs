@@ -25,7 +25,7 @@ use crate::{CliError, output};
 pub struct PullArgs {
     /// Name of the model
     model: String,
-    /// The version, by label or number [default: the version with the most traffic]
+    /// The version, by label or number [default: the stable version]
     #[arg(long, default_value = "", hide_default_value = true)]
     version: String,
     /// The file to write. A model that was pushed as a folder is written as a tar archive [default:

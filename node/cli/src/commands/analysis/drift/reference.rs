@@ -63,7 +63,7 @@ pub(super) struct TableArgs {
     csv: Vec<(String, String)>,
 }
 
-/// Builds the drift reference of a version from `table`. An empty `version` selects the one with the most traffic.
+/// Builds the drift reference of a version from `table`. An empty `version` selects the stable one.
 pub(super) async fn summarize(
     server: &str,
     model: &str,

@@ -119,7 +119,7 @@ pub struct RunArgs {
     /// Fail if more than this number of rows cannot be scored
     #[arg(long, value_name = "ROWS", default_value_t = 0)]
     pub(super) max_errors: u64,
-    /// Version of the deployed model [default: the one with the most traffic]
+    /// Version of the deployed model [default: the stable one]
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(super) version: String,
     /// Run as a batch job on the cluster; every node must be able to reach the files

@@ -21,7 +21,7 @@ use crate::{CliError, output};
 /// Options for downloading a model from the cluster.
 pub struct ClusterModelOptions<'a> {
     pub server: &'a str,
-    /// Label or ordinal; empty for the version with the most traffic.
+    /// Label or ordinal; empty for the stable version.
     pub version: &'a str,
     /// Whether the model may run here if it contains code.
     pub trusts_code: bool,

@@ -92,7 +92,9 @@ pub(crate) async fn compare(
 /// Returns the reference in the request, or else the stored one.
 fn reference(state: &State, request: &DriftRequest) -> Result<DriftReference, Status> {
     let model = named(state, &request.model)?;
-    let version = version_of(state, model, &request.version)?;
+    // Drift needs a version that has traffic.
+    let favoured = if request.version.is_empty() { state.favoured_version(model) } else { None };
+    let version = favoured.map_or_else(|| version_of(state, model, &request.version), Ok)?;
     let name = model.name.to_string();
     let label = version.label.to_string();
     let reference = match request.reference_json.as_str() {

@@ -154,10 +154,10 @@ pub(super) fn named<'a>(state: &'a State, name: &str) -> Result<&'a Arc<Model>, 
     state.models.get(name).ok_or_else(missing)
 }
 
-/// Finds a version by its label or ordinal. An empty `wanted` selects the version with the most traffic.
+/// Finds a version by its label or ordinal. An empty `wanted` selects the stable version.
 pub(super) fn version_of(state: &State, model: &Arc<Model>, wanted: &str) -> Result<Arc<Version>, Status> {
     let found = match wanted {
-        "" => state.favoured_version(model),
+        "" => state.stable_version(model),
         wanted => model.version(&wanted.parse::<VersionRef>().map_err(invalid)?).cloned(),
     };
     found.ok_or_else(|| Status::not_found(format!("model '{}' has no version '{wanted}'", model.name)))

@@ -81,12 +81,12 @@ impl Deploy for Deployer {
             let running = node.running().map_err(|starting| step_error(starting.into()))?;
             let state = running.consensus.applied().state;
             let model = state.models.get(version.model.as_str());
-            let live = model.and_then(|model| state.favoured_version(model));
+            let live = model.and_then(|model| state.stable_version(model));
             // Whether the automation may push a model that runs code, such as a Python model.
             let code = if version.code { Ok(()) } else { Err(CodeForbidden::OfAutomation) };
             let caller = AdminService::new(node.clone()).caller(&request_by(by, ())).map_err(step_error)?;
             let caller = Caller { timeout, code, ..caller };
-            // The new version inherits options and settings from the live one, which has the most traffic.
+            // The new version inherits options and settings from the stable one.
             let mut options = None;
             if let Some((model, live)) = model.zip(live.as_ref())
                 && let Some(inherited) = read_options(live, &running.artifacts, timeout).await?

@@ -76,7 +76,7 @@ fn version(state: &State, model: &str, version: &str) -> Result<Arc<Version>, St
     let model = model.ok_or_else(|| Status::invalid_argument("a model must be named"))?;
     if version.is_empty() {
         return state
-            .favoured_version(model)
+            .stable_version(model)
             .ok_or_else(|| Status::not_found(format!("model '{}' has no version", model.name)));
     }
     let wanted: VersionRef = version.parse().map_err(invalid)?;
