@@ -131,7 +131,7 @@ pub struct Job {
     /// Only rows for which this SQL condition holds.
     #[serde(default, rename = "where")]
     pub filter: Option<String>,
-    /// Fill placeholders such as `{date}` in `query` and `where` too.
+    /// `false` leaves placeholders such as `{date}` in `query` and `where` as they are. `true` refuses unknown ones.
     #[serde(default)]
     pub placeholders: Option<bool>,
     /// Columns of text files that are text, whatever they look like.
@@ -318,10 +318,10 @@ impl Job {
         )
     }
 
-    /// The SQL texts whose placeholders are filled, each with the name of its field. A job must opt in with
-    /// `placeholders: true`, because `'{date}'` can also be a JSON path in SQL.
+    /// The SQL texts whose placeholders are filled, each with the name of its field. A job can opt out, because
+    /// `'{date}'` can also be a JSON path in SQL.
     fn sql_with_placeholders(&self) -> impl Iterator<Item = (&'static str, &String)> {
-        let fields = if self.placeholders == Some(true) {
+        let fields = if self.placeholders != Some(false) {
             vec![("query", &self.query), ("where", &self.filter)]
         } else {
             Vec::new()
@@ -358,7 +358,7 @@ impl Job {
     fn has_time_placeholder(&self) -> bool {
         self.locations()
             .chain(self.sql_with_placeholders().map(|(_, sql)| sql.clone()))
-            .any(|text| text.contains('{'))
+            .any(|text| self.fill(&text, &run::Run::default()) != text)
     }
 
     fn zone(&self) -> TimeZone {
@@ -545,8 +545,11 @@ impl Kind for Job {
             cron::check_placeholders(address).map_err(|problem| invalid(field, problem))?;
         }
 
-        for (field, sql) in self.sql_with_placeholders() {
-            cron::check_placeholders(sql).map_err(|problem| invalid(field, problem))?;
+        // Other words in braces are ordinary SQL, as in `tags @> '{vip}'`.
+        if self.placeholders == Some(true) {
+            for (field, sql) in self.sql_with_placeholders() {
+                cron::check_placeholders(sql).map_err(|problem| invalid(field, problem))?;
+            }
         }
 
         self.call_options().check().map_err(|(field, problem)| invalid(field, problem))?;

@@ -164,8 +164,13 @@ impl JobRunner {
         spec["from"] = json!(from);
         spec["to"] = json!(job.fill(&job.to, &run.run));
 
-        for (field, sql) in job.sql_with_placeholders() {
-            spec[field] = json!(job.fill(sql, &run.run));
+        // Each node fills the SQL for its own parts, so all must agree on the default.
+        if job.placeholders.is_some()
+            || self.consensus.applied().state.cluster.feature_level >= super::SAFE_RUNS_SINCE
+        {
+            for (field, sql) in job.sql_with_placeholders() {
+                spec[field] = json!(job.fill(sql, &run.run));
+            }
         }
 
         // The job's id identifies its Kafka consumer group and its record of committed runs. It includes the id of the

@@ -181,9 +181,7 @@ fn wanted_run(
 fn ignored_date_warning(job: &Job) -> Option<String> {
     let has_placeholder = |text: &String| job.fill(text, &Run::default()) != *text;
     let mut input_texts = job.from.as_slice().iter().chain(job.sql_with_placeholders().map(|(_, sql)| sql));
-    if job.placeholders.is_none() && job.query.iter().chain(&job.filter).any(has_placeholder) {
-        Some("does not fill the placeholders of its `query` or `where`; set `placeholders: true`".to_owned())
-    } else if !input_texts.any(has_placeholder) {
+    if !input_texts.any(has_placeholder) {
         Some("reads the same rows for every date, because it has no placeholder such as {date} in `from`, `query` or `where`".to_owned())
     } else if job.write == Some(Write::Replace) && !has_placeholder(&job.to) {
         Some(format!(
