@@ -405,7 +405,7 @@ async fn has_input_changed(batch: &BatchJob, plan: &Plan) -> Result<bool, Failur
     if storage::is_in_database(&selection.from[0]) {
         return Ok(true);
     }
-    match Planner::inspect(&selection, &batch.files_read().await?.names).await {
+    match Planner::inspect(&selection, &mut batch.files_read().await?.names).await {
         Ok(Some(planner)) => Ok(!planner.plan(u64::MAX).await?.has_input_of(plan)),
         Err(error @ RowsError::Storage { .. }) => Err(error.into()),
         Ok(None) | Err(_) => Ok(true),
@@ -436,8 +436,8 @@ async fn plan_run(
         }
     }
 
-    let earlier_files = batch.files_read().await?;
-    let Some(mut planner) = Planner::inspect(&selection, &earlier_files.names).await? else {
+    let mut earlier_files = batch.files_read().await?;
+    let Some(mut planner) = Planner::inspect(&selection, &mut earlier_files.names).await? else {
         return Ok(TaskOutput::NothingNew);
     };
 

@@ -264,7 +264,7 @@ pub async fn stage_input(
 /// The input files that committed runs of a job have read.
 #[derive(Debug, Default)]
 pub struct FilesRead {
-    pub names: Vec<String>,
+    pub names: BTreeSet<String>,
     /// Whether the folders of other dates may have a newer list, but cannot be listed.
     pub is_incomplete: bool,
 }
@@ -317,7 +317,7 @@ pub async fn files_read(target: &SinkTarget, template: &str, run: &RunKey) -> Re
         }
     }
 
-    Ok(FilesRead { names: Vec::from_iter(names), is_incomplete })
+    Ok(FilesRead { names, is_incomplete })
 }
 
 /// Stores the names of the input files that this run and earlier ones have read. The list is used only if the
@@ -597,7 +597,7 @@ mod tests {
             commit(&target(day), &run(day), &["0".to_owned()]).await.unwrap();
         }
         let read = files_read(&target(1), &format!("{root}/{{day}}/"), &run(3)).await.unwrap();
-        assert_eq!(read.names, ["a.csv", "b.csv"]);
+        assert_eq!(Vec::from_iter(read.names), ["a.csv", "b.csv"]);
     }
 
     #[test]
@@ -742,6 +742,9 @@ mod tests {
         let (visible, _) = target.shared_folder().unwrap();
         let table = deltalake_core::open_table(visible.url.clone()).await.unwrap();
         assert_eq!((table.version(), table.get_file_uris().unwrap().count()), (Some(1), 4));
-        assert_eq!(files_read(&target, "", &run(4)).await.unwrap().names, ["day-1.csv", "day-2.csv"]);
+        assert_eq!(
+            Vec::from_iter(files_read(&target, "", &run(4)).await.unwrap().names),
+            ["day-1.csv", "day-2.csv"]
+        );
     }
 }

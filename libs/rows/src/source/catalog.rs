@@ -401,16 +401,6 @@ impl Plan {
     }
 }
 
-/// The files behind the addresses, without those in `known`, which an earlier run has read.
-pub(super) async fn find(from: &[String], known: &[String]) -> Result<Vec<InputFile>, RowsError> {
-    let mut files = files::find(from).await?;
-    if !known.is_empty() {
-        let known: std::collections::HashSet<&str> = known.iter().map(String::as_str).collect();
-        files.retain(|file| !known.contains(file.name.as_str()));
-    }
-    Ok(files)
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::{Planner, Selection, Source};
@@ -422,7 +412,7 @@ mod tests {
             std::fs::write(folder.join(format!("{name}.csv")), format!("id,x\n{lines}")).unwrap();
         }
         let selection = Selection { from: vec![folder.display().to_string()], ..Selection::default() };
-        let planner = Planner::inspect(&selection, &[]).await.unwrap().unwrap();
+        let planner = Planner::inspect(&selection, &mut Default::default()).await.unwrap().unwrap();
         (planner.plan(1).await.unwrap(), selection)
     }
 

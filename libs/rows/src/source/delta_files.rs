@@ -1,14 +1,14 @@
 //! The files of a Delta table. Its log names them; the folder may also hold files that were deleted from the
 //! table.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::Schema;
-use deltalake_core::kernel::LogicalFileView;
 use glob::Pattern;
 
+use super::delta_changes::{self, ADVICE, LoggedFile};
 use super::files::{self, InputFile, PATTERN};
 use crate::RowsError;
 use crate::address::{Partition, partition_value};
@@ -43,13 +43,11 @@ impl FileFilter {
     }
 
     /// Whether the file matches the partition and all patterns.
-    fn takes(&self, table: &Schema, file: &LogicalFileView) -> bool {
-        let values = file.partition_values_map();
-        let path = file.path();
+    fn takes(&self, table: &Schema, path: &str, values: &HashMap<String, Option<String>>) -> bool {
         let matches = |(name, pattern): &(String, Pattern)| {
             pattern.matches(values.get(name).and_then(Option::as_deref).unwrap_or_default())
         };
-        self.partition.holds(table, &values)
+        self.partition.holds(table, values)
             && self.patterns.iter().all(matches)
             && self.names.iter().all(|name| path.split('/').any(|segment| name.matches(segment)))
     }
@@ -57,7 +55,13 @@ impl FileFilter {
 
 /// The files of the table at `address` that match any entry of `wanted`, sorted by name. An entry has the path
 /// segments below the table's root, such as `year=2026` and `month=*`. An empty entry matches all files.
-pub(super) async fn list(address: &str, wanted: &BTreeSet<Vec<String>>) -> Result<Vec<InputFile>, RowsError> {
+///
+/// `scored` has the files that earlier runs have read, and is updated by [`delta_changes::follow`].
+pub(super) async fn list(
+    address: &str,
+    wanted: &BTreeSet<Vec<String>>,
+    scored: &mut BTreeSet<String>,
+) -> Result<Vec<InputFile>, RowsError> {
     register_stores();
     let folder = Folder::open(address)?;
     let invalid = |error| RowsError::storage(address, error);
@@ -76,16 +80,8 @@ pub(super) async fn list(address: &str, wanted: &BTreeSet<Vec<String>>) -> Resul
 
     // The partitions in the table's own path. `partitions` expects a file, so a dummy name is added.
     let above = files::partitions(&Path::new(address).join("file"));
-    let file = |file: LogicalFileView| {
-        if file.deletion_vector_descriptor().is_some() {
-            let reason = "rows were deleted from its files without rewriting them (deletion vectors), which is not supported; run OPTIMIZE or REORG … APPLY (PURGE) on it first";
-            return Err(RowsError::file(address, reason));
-        }
-
-        let name = format!("{}/{}", address.trim_end_matches('/'), file.path());
-
+    let file = |LoggedFile { name, size, partition_values: mut values }| {
         // Partition values come from the Delta log, because the protocol gives folder names no meaning.
-        let mut values = file.partition_values_map();
         let own = columns
             .iter()
             .map(|name| (name.clone(), values.remove(name).flatten().filter(|it| !it.is_empty())));
@@ -94,12 +90,43 @@ pub(super) async fn list(address: &str, wanted: &BTreeSet<Vec<String>>) -> Resul
         Ok(InputFile {
             partitions,
             table: Some(Arc::clone(&schema)),
-            ..InputFile::known(&name, file.size().max(0).cast_unsigned())?
+            ..InputFile::known(&name, size.max(0).cast_unsigned())?
         })
     };
 
-    let is_wanted = |file: &LogicalFileView| filters.iter().any(|filter| filter.takes(&schema, file));
-    let mut files = snapshot.log_data().iter().filter(is_wanted).map(file).collect::<Result<Vec<_>, _>>()?;
+    let root = address.trim_end_matches('/');
+    let is_wanted = |file: &LoggedFile| {
+        filters
+            .iter()
+            .any(|filter| filter.takes(&schema, &file.name[root.len() + 1..], &file.partition_values))
+    };
+    let mut logged = Vec::new();
+    for view in snapshot.log_data().iter() {
+        let name = format!("{root}/{}", view.path());
+        let file = LoggedFile { name, size: view.size(), partition_values: view.partition_values_map() };
+        if !is_wanted(&file) {
+            continue;
+        }
+        if view.deletion_vector_descriptor().is_some() {
+            let reason = "rows were deleted from its files without rewriting them (deletion vectors), which is not supported; run OPTIMIZE or REORG … APPLY (PURGE) on it first";
+            return Err(RowsError::file(address, reason));
+        }
+        logged.push(file);
+    }
+
+    if !scored.is_empty() && logged.iter().any(|file| !scored.contains(&file.name)) {
+        for file in delta_changes::follow(&table, root, is_wanted, scored).await? {
+            if !folder.has(&file.name[root.len() + 1..]).await? {
+                let reason = format!(
+                    "its new rows were compacted with scored ones, and their file was vacuumed; {ADVICE}"
+                );
+                return Err(RowsError::file(address, reason));
+            }
+            logged.push(file);
+        }
+    }
+
+    let mut files = logged.into_iter().map(file).collect::<Result<Vec<_>, RowsError>>()?;
     files.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(files)
 }
@@ -118,8 +145,10 @@ mod tests {
             r#"{"delta.columnMapping.id":1,"delta.columnMapping.physicalName":"col-a7f4"}"#,
             r#"{"delta.columnMapping.mode":"name","delta.columnMapping.maxColumnId":"1"}"#,
         );
-        let refused =
-            list(&folder.path().display().to_string(), &BTreeSet::new()).await.unwrap_err().to_string();
+        let refused = list(&folder.path().display().to_string(), &BTreeSet::new(), &mut BTreeSet::new())
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("its files call the columns by other names (column mapping)"), "{refused}");
     }
 }

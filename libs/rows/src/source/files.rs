@@ -62,18 +62,21 @@ impl InputFile {
     }
 }
 
-/// The files behind all addresses, sorted by name within each address.
-pub(super) async fn find(addresses: &[String]) -> Result<Vec<InputFile>, RowsError> {
+/// The files behind all addresses, sorted by name within each address. For `scored`, see [`delta_files::list`].
+pub(super) async fn find(
+    addresses: &[String],
+    scored: &mut BTreeSet<String>,
+) -> Result<Vec<InputFile>, RowsError> {
     let mut found = Vec::new();
     for address in addresses {
-        match find_at(address).await {
+        match find_at(address, scored).await {
             Err(error @ (RowsError::NoFile { .. } | RowsError::File { .. })) => {
                 let others = other_spellings(address).await;
                 if others.is_empty() {
                     return Err(error);
                 }
                 for other in others {
-                    found.extend(find_at(&other).await?);
+                    found.extend(find_at(&other, scored).await?);
                 }
             }
             files => found.extend(files?),
@@ -118,7 +121,7 @@ async fn other_spellings(address: &str) -> Vec<String> {
     if spellings.iter().any(|it| it == address) { Vec::new() } else { spellings }
 }
 
-async fn find_at(address: &str) -> Result<Vec<InputFile>, RowsError> {
+async fn find_at(address: &str, scored: &mut BTreeSet<String>) -> Result<Vec<InputFile>, RowsError> {
     let mut found = Vec::new();
     let mut tables = Tables::new();
     if let Some(table) = enclosing_table(address).await? {
@@ -140,7 +143,7 @@ async fn find_at(address: &str) -> Result<Vec<InputFile>, RowsError> {
     }
     other_tables::refuse_among(address, &found).await?;
     for (table, wanted) in tables {
-        found.extend(delta_files::list(&table, &wanted).await?);
+        found.extend(delta_files::list(&table, &wanted, scored).await?);
     }
     if found.is_empty() {
         return Err(RowsError::NoFile { path: address.to_owned() });
@@ -342,7 +345,7 @@ mod tests {
             ".hidden.csv",
             "_log/year=2026/plan=b/3.csv",
         ]);
-        let found = find(&[folder.path().display().to_string()]).await.unwrap();
+        let found = find(&[folder.path().display().to_string()], &mut BTreeSet::new()).await.unwrap();
         let partition = |name: &str, value: Option<&str>| (name.to_owned(), value.map(str::to_owned));
         let partitions: Vec<_> = found.into_iter().map(|file| file.partitions).collect();
         assert_eq!(
@@ -357,7 +360,9 @@ mod tests {
     #[tokio::test]
     async fn a_partition_without_a_folder_is_found_in_another_spelling() {
         let folder = folder(&["Month=3/day=5/a.csv", "month=03/day=06/b.csv", "month=03/day=6/c.csv"]);
-        let at = async |path: &str| find(&[folder.path().join(path).display().to_string()]).await;
+        let at = async |path: &str| {
+            find(&[folder.path().join(path).display().to_string()], &mut BTreeSet::new()).await
+        };
         for (path, expected) in
             [("month=03/day=05/*.csv", "a.csv"), ("month=03/day=05", "a.csv"), ("month=03/day=06/", "b.csv")]
         {
@@ -371,7 +376,9 @@ mod tests {
     async fn patterns_match_unless_a_file_has_that_very_name() {
         let folder = folder(&["a1.csv", "a2.csv", "b.csv", "a[1].csv"]);
         let names = async |pattern: &str| {
-            let found = find(&[folder.path().join(pattern).display().to_string()]).await.unwrap();
+            let found = find(&[folder.path().join(pattern).display().to_string()], &mut BTreeSet::new())
+                .await
+                .unwrap();
             let name = |file: InputFile| file.name.rsplit('/').next().unwrap().to_owned();
             found.into_iter().map(name).collect::<Vec<_>>()
         };
@@ -383,14 +390,18 @@ mod tests {
     async fn unfinished_files_are_read_only_if_a_pattern_names_their_folder() {
         let folder = folder(&["dt=1/a.csv", "dt=1/a.csv._COPYING_", "_temporary/0/b.csv", ".staging/c.csv"]);
         for (pattern, expected) in [("**/*.csv", "a.csv"), ("*", "a.csv"), ("_temp*/*/*.csv", "b.csv")] {
-            let found = find(&[folder.path().join(pattern).display().to_string()]).await.unwrap();
+            let found = find(&[folder.path().join(pattern).display().to_string()], &mut BTreeSet::new())
+                .await
+                .unwrap();
             assert_eq!(Vec::from_iter(found.iter().filter_map(|it| it.name.rsplit('/').next())), [expected]);
         }
     }
 
     #[tokio::test]
     async fn what_leads_nowhere_is_named() {
-        let refused = async |address: &str| find(&[address.to_owned()]).await.unwrap_err().to_string();
+        let refused = async |address: &str| {
+            find(&[address.to_owned()], &mut BTreeSet::new()).await.unwrap_err().to_string()
+        };
         assert_eq!(refused("/nowhere/*.csv").await, "/nowhere/*.csv: no file matches");
         assert_eq!(refused("/nowhere/a.csv").await, "/nowhere/a.csv: No such file or directory (os error 2)");
         assert_eq!(

@@ -4,6 +4,7 @@
 mod catalog;
 mod csv;
 mod declared;
+mod delta_changes;
 mod delta_files;
 mod files;
 pub(crate) mod float_literals;
@@ -25,6 +26,7 @@ mod text;
 #[cfg(fuzzing)]
 pub use text::table::fuzzing;
 
+use std::collections::BTreeSet;
 use std::collections::HashMap;
 use std::fs::File;
 use std::ops::Range;
@@ -142,8 +144,11 @@ impl Source {
         {
             return Self::database(&address?, selection, ALL_ROWS, quarantine).await;
         }
-        let mut catalog =
-            Catalog::inspect(files::find(&selection.from).await?, &selection.text_options()).await?;
+        let mut catalog = Catalog::inspect(
+            files::find(&selection.from, &mut BTreeSet::new()).await?,
+            &selection.text_options(),
+        )
+        .await?;
         catalog.follow_table();
         let opened = catalog.open(&catalog.all(), &selection.csv, quarantine)?;
         Ok(Self {
@@ -625,7 +630,7 @@ fn context(batch_rows: usize) -> Result<SessionContext, RowsError> {
 
 /// Names of all files that [`Source::open`] would read for these addresses.
 pub(crate) async fn source_file_names(addresses: &[String]) -> Result<Vec<String>, RowsError> {
-    Ok(files::find(addresses).await?.into_iter().map(|file| file.name).collect())
+    Ok(files::find(addresses, &mut BTreeSet::new()).await?.into_iter().map(|file| file.name).collect())
 }
 
 /// Whether a file is Parquet, Arrow, Avro or CSV. JSON files are left to other readers.
@@ -642,9 +647,14 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Skips the files in `known`; `None` if no others exist.
-    pub async fn inspect(selection: &Selection, known: &[String]) -> Result<Option<Self>, RowsError> {
-        let files = catalog::find(&selection.from, known).await?;
+    /// Skips the files in `scored`, and adds those to it to which a Delta table has moved their rows. `None` if no
+    /// others exist.
+    pub async fn inspect(
+        selection: &Selection,
+        scored: &mut BTreeSet<String>,
+    ) -> Result<Option<Self>, RowsError> {
+        let mut files = files::find(&selection.from, scored).await?;
+        files.retain(|file| !scored.contains(&file.name));
         if files.is_empty() {
             return Ok(None);
         }
