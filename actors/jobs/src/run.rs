@@ -246,7 +246,7 @@ pub struct Partition {
     /// Reason of the last failure.
     #[serde(rename = "why", default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// About columns that the plan could not know: those of a database, or late JSON keys.
+    /// About columns that the plan could not know: those of a database.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub warning: String,
     /// Progress of a stream. Nodes report it to the leader; the log never has it.

@@ -1,6 +1,6 @@
 //! Counts the rows that could not be scored, and writes them to a file with reason and position.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::io::{BufWriter, ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -106,7 +106,6 @@ pub struct RowWarnings {
     other_lines: AtomicU64,
     short_rows: AtomicU64,
     missing: AtomicU64,
-    lost_keys: Mutex<BTreeSet<String>>,
     unknown_categories: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -137,28 +136,6 @@ impl RowWarnings {
         self.unknown_categories.lock().clone()
     }
 
-    /// Records a JSON key that appeared after the columns were decided.
-    pub(crate) fn lost_key(&self, key: String) {
-        const KEYS_MAX: usize = 20;
-        let mut keys = self.lost_keys.lock();
-        if keys.len() < KEYS_MAX {
-            keys.insert(key);
-        }
-    }
-
-    /// A warning about the JSON keys that were left out. Keys may be user data, so only the quoted form has them.
-    pub fn lost_keys(&self) -> Option<Reason> {
-        let keys = Vec::from_iter(self.lost_keys.lock().iter().cloned());
-        let problem = "keys that appear too late to become columns, and are left out";
-        let remedy = "add them to the first row, with null";
-        (!keys.is_empty()).then(|| {
-            Reason::quoting(
-                format!("the input has {problem}; {remedy}"),
-                format!("{problem}: {}; {remedy}", keys.join(", ")),
-            )
-        })
-    }
-
     /// One sentence for each count that is not 0.
     pub fn notes(&self) -> Vec<String> {
         let counters = [
@@ -169,12 +146,11 @@ impl RowWarnings {
         ];
         let counted = counters.into_iter().map(|(count, what)| (count.load(Ordering::Relaxed), what));
         let counts = counted.filter(|(count, _)| *count > 0).map(|(count, what)| format!("{what}: {count}"));
-        let lost = self.lost_keys().map(|reason| reason.with_quotation().to_owned());
         let unknown = self.unknown_categories().into_iter();
         let unknown = unknown.map(|(input, count)| {
             format!("values of '{input}' that are not among the model's categories: {count}")
         });
-        counts.chain(lost).chain(unknown).collect()
+        counts.chain(unknown).collect()
     }
 }
 

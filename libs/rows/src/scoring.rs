@@ -549,7 +549,8 @@ mod tests {
             second_has_run: (sender, Mutex::new(receiver)),
             largest_run: Mutex::new(0),
         });
-        let mapping = Mapping { feeds: vec![InputColumns::Column("x".to_owned())], kept: Vec::new() };
+        let mapping =
+            Mapping { feeds: vec![InputColumns::Column("x".to_owned())], kept: Vec::new(), keeps_all: false };
         let scorer = RowScorer {
             model: Arc::clone(&model) as Arc<dyn RowModel>,
             mapping,

@@ -666,12 +666,6 @@ async fn score_part(
     if let Some(bad) = quarantine.finish()? {
         sink::stage_bad_rows(&batch.target, &batch.run, part_name, bad).await?;
     }
-    if let Some(notice) = batch.model.get().and_then(|scorer| scorer.model().left_out_notice()) {
-        crate::log(&notice);
-    }
-    if let Some(reason) = unreadable_lines.passed().lost_keys() {
-        warning = logged(&reason);
-    }
     let warnings = [&warning].into_iter().chain(log.iter().flat_map(|log| &log.warnings));
     let warning = Vec::from_iter(warnings.filter(|it| !it.is_empty()).map(String::as_str)).join(". Also, ");
     let unknown_categories = UnknownCategories(quarantine.passed().unknown_categories());
@@ -704,6 +698,9 @@ struct PartWriter<'a> {
 
 impl RowReceiver for PartWriter<'_> {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
+        if let (None, Some(model)) = (&self.batch.job.outputs, self.batch.model.get()) {
+            model.require_all_fields()?;
+        }
         let rows = self.batch.columns.apply(rows, self.types, self.kept)?;
         let (sink, layout) = match &mut self.sink {
             Some(open) => open,

@@ -1,4 +1,4 @@
-//! Recognises the JSON keys that a model would have read if they had appeared early enough to become columns.
+//! Recognises the JSON keys and CSV columns that a run would have needed if they had appeared early enough to become columns.
 
 use std::collections::HashMap;
 
@@ -15,11 +15,13 @@ pub(crate) struct NeededKeys {
     unfed: HashMap<String, String>,
     /// The names of the other inputs, by their columns.
     fed: HashMap<String, String>,
+    kept: Vec<String>,
+    keeps_all: bool,
 }
 
 impl NeededKeys {
     pub(crate) fn new(mapping: &Mapping, inputs: &[ColumnSpec]) -> Self {
-        let mut keys = Self::default();
+        let mut keys = Self { kept: mapping.kept.clone(), keeps_all: mapping.keeps_all, ..Self::default() };
         for (feed, input) in mapping.feeds.iter().zip(inputs) {
             if *feed == InputColumns::Default && !input.is_ignored {
                 keys.unfed.insert(letters(&input.name), input.name.clone());
@@ -29,12 +31,21 @@ impl NeededKeys {
         keys
     }
 
-    /// Fails if the predictions would be wrong without the key. A nested key has a dotted path.
+    /// Fails if the predictions would be wrong without the key, or the output incomplete. A nested key has a dotted
+    /// path.
     pub(crate) fn check_lost(&self, path: &str) -> Result<(), RowsError> {
-        let outer = path.match_indices('.').find_map(|(end, _)| self.fed.get(&path[..end]));
-        let Some(input) = outer.or_else(|| self.unfed.get(&letters(path))) else { return Ok(()) };
-        Err(RowsError::Refused(format!(
-            "a JSON key for the input '{input}' first appears too late to become a column; start each file with a row that has it"
-        )))
+        const ADVICE: &str =
+            "first appears too late to become a column; start the first file with a row that has it";
+        let outer = || path.match_indices('.').map(|(end, _)| &path[..end]);
+        if let Some(input) =
+            outer().find_map(|key| self.fed.get(key)).or_else(|| self.unfed.get(&letters(path)))
+        {
+            return Err(RowsError::Refused(format!("a field for the input '{input}' {ADVICE}")));
+        }
+        if self.keeps_all || outer().any(|key| self.kept.iter().any(|kept| kept == key)) {
+            let message = |field: &str| format!("{field} {ADVICE}, or leave it out with `keep` (--keep)");
+            return Err(RowsError::quoting(message("a field"), message(&format!("the field '{path}'"))));
+        }
+        Ok(())
     }
 }

@@ -47,6 +47,8 @@ pub struct Mapping {
     pub feeds: Vec<InputColumns>,
     /// Columns that are copied to the output.
     pub kept: Vec<String>,
+    /// Whether the output is to have all columns of the input, because the user has named none.
+    pub keeps_all: bool,
 }
 
 impl Mapping {
@@ -259,7 +261,7 @@ pub fn plan_in_any_order(
         require_readable(feed.columns().iter().filter_map(|name| columns.get(names.find(name)?)), input)?;
     }
 
-    Ok((Mapping { feeds, kept }, table_order))
+    Ok((Mapping { feeds, kept, keeps_all: options.keep.is_none() }, table_order))
 }
 
 /// Names that are searched many times, by the rule of [`similar_names`].

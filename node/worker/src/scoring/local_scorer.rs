@@ -22,6 +22,8 @@ use starling_jobs::{CallOptions, response_classes};
 use starling_monitoring::inference_log::names::NameSet;
 use starling_proto::admin::AnswerFactors;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
+use starling_reason::Reason;
+use starling_rows::RowsError;
 use starling_rows::inference_log::parameters::WithParameters;
 use starling_rows::model::{ColumnSpec, Element, MatrixColumns, RowModel, RunFailure, Tensor};
 use starling_serving::explanations::to_wire;
@@ -76,6 +78,13 @@ pub struct LocalScorer {
 }
 
 impl LocalScorer {
+    /// Fails if the model has returned a field for which the output has no column.
+    pub fn require_all_fields(&self) -> Result<(), RowsError> {
+        let Some(notice) = self.model().left_out_notice() else { return Ok(()) };
+        let description = "the model has returned a field that its sample did not produce, so the table has no column for it; add a row to the sample that does, or choose the columns with `outputs`";
+        Err(RowsError::Unusable(Reason::quoting(description, notice)))
+    }
+
     pub async fn open(file: ModelFile, options: EngineOptions, threads: usize) -> Result<Self, ScoringError> {
         let opened = tokio::task::spawn_blocking(move || open(file, options, threads)).await;
         opened.map_err(|error| ScoringError::Setup(format!("the model cannot be loaded: {error}")))?

@@ -143,7 +143,8 @@ pub(crate) async fn replay(
     while let Some(window) = windows.next().await? {
         let mut parts = Vec::new();
         for feed_group in feeds.inputs(&window, &mut skipped)? {
-            let mapping = Mapping { feeds: feed_group.feeds.clone(), kept: vec![INDEX.to_owned()] };
+            let mapping =
+                Mapping { feeds: feed_group.feeds.clone(), kept: vec![INDEX.to_owned()], keeps_all: false };
             let model = Arc::clone(&replayed.model);
             let quarantine = Arc::clone(&quarantine);
             let scorer = Arc::new(RowScorer { model, mapping, quarantine, watch: None, log: None });

@@ -148,7 +148,7 @@ impl std::fmt::Debug for Inner {
     }
 }
 
-/// Samples the first files for the columns of all files together and the average size of a row.
+/// Samples the first and the last files for the columns of all files together and the average size of a row.
 pub(in crate::source) fn inspect(
     files: &[InputFile],
     format: TextFormat,
@@ -160,7 +160,8 @@ pub(in crate::source) fn inspect(
     let mut bytes = 0;
     let mut lines = 0;
     let mut search_bytes = KEY_SEARCH_BYTES;
-    for file in files.iter().take(SAMPLED_FILES) {
+    let (first, rest) = files.split_at(files.len().min(SAMPLED_FILES / 2));
+    for file in first.iter().chain(&rest[rest.len().saturating_sub(SAMPLED_FILES / 2)..]) {
         let invalid = |error| RowsError::file(&file.name, error);
         let open = || OpenedText::open(&file.file, &specified.form, &uncounted).map_err(invalid);
         let text = open()?;
@@ -544,11 +545,7 @@ impl Scan {
         let check_keys: LineObserver<'_> = Box::new(move |line| {
             let mut lost = Vec::new();
             paths.check(line, &column_keys, |key| lost.push(key));
-            for key in lost {
-                needed_keys.check_lost(&key)?;
-                inner.quarantine.passed().lost_key(key);
-            }
-            Ok(())
+            lost.iter().try_for_each(|key| needed_keys.check_lost(key))
         });
 
         let mut reader =
@@ -584,7 +581,7 @@ impl Scan {
             (first, _) => first,
         };
 
-        let wanted = inner.select_csv_columns(&dialect, current.wanted, name)?;
+        let wanted = inner.select_csv_columns(&dialect, current.wanted, &self.needed_keys, name)?;
         let formats =
             self.number_formats(&dialect, current.wanted.keys().copied().zip(&wanted.indexes), name)?;
         let current = OneFile { formats: &formats, ..current };
@@ -783,8 +780,15 @@ impl Inner {
         &self,
         dialect: &CsvDialect,
         wanted: &BTreeMap<usize, bool>,
+        needed_keys: &NeededKeys,
         name: &str,
     ) -> Result<ColumnSelection, RowsError> {
+        let known = self.columns.iter().map(|it| &it.name).chain(self.partitions.iter().map(|it| &it.name));
+        let known: BTreeSet<&String> = known.collect();
+        for column in dialect.columns.iter().filter(|it| it.has_values && !known.contains(&it.name)) {
+            needed_keys.check_lost(&column.name).map_err(|error| in_file(error, name))?;
+        }
+
         let mut indexes = Vec::with_capacity(wanted.len());
         let mut width_min = 1;
         let in_file: BTreeMap<&String, usize> =

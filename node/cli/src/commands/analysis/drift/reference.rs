@@ -318,9 +318,9 @@ async fn read(
 
     // Map all inputs and then remove the redacted ones. If that fails, the table may lack them, so retry without.
     let mapping = match planned(inputs) {
-        Ok(Mapping { feeds, kept }) => {
+        Ok(Mapping { feeds, kept, .. }) => {
             let feeds = feeds.into_iter().zip(inputs).filter(|(_, input)| !is_redacted(input));
-            Mapping { feeds: feeds.map(|(feed, _)| feed).collect(), kept }
+            Mapping { feeds: feeds.map(|(feed, _)| feed).collect(), kept, keeps_all: false }
         }
         Err(_) => planned(&logged_inputs).map_err(|error| match error {
             // The messages of the mapping name the flag of `starling run`.

@@ -117,7 +117,6 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
 
     if let Some(model) = loaded_model.get() {
         LocalScorer::stop(model);
-        model.model().left_out_notice().inspect(|notice| output::note(&format!("warning: {notice}")));
     }
 
     // Do not wait for the remaining tasks: one that is blocked reading input may never end.

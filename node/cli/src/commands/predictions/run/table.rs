@@ -110,13 +110,14 @@ pub(super) async fn run_to_the_end(
 
     let explained = match factors {
         None => None,
-        Some(factors) => Some(Arc::new(ExplainedModel::new(model, factors).await?)),
+        Some(factors) => Some(Arc::new(ExplainedModel::new(Arc::clone(&model), factors).await?)),
     };
     if let Some(explained) = &explained {
         scorer.model = Arc::clone(explained) as _;
     }
     let Some(target) = target else {
-        return summary::dry_run(source, scorer, threads(), args.max_errors).await;
+        summary::dry_run(source, scorer, threads(), args.max_errors).await?;
+        return Ok(model.require_all_fields()?);
     };
 
     let kept = KeptColumns { names: &scorer.mapping.kept, are_named: args.keep.is_some(), text: &args.text };
@@ -132,6 +133,7 @@ pub(super) async fn run_to_the_end(
     let writer = PredictionWriter {
         target,
         allows_empty,
+        model: &model,
         quarantine: &quarantine,
         types,
         kept,
@@ -298,6 +300,7 @@ fn default_quarantine_path(output_path: &Path) -> PathBuf {
 struct PredictionWriter<'a> {
     target: SinkTarget,
     allows_empty: bool,
+    model: &'a LocalScorer,
     quarantine: &'a Quarantine,
     /// Number of columns that come from the input.
     kept: usize,
@@ -309,6 +312,7 @@ struct PredictionWriter<'a> {
 
 impl RowReceiver for PredictionWriter<'_> {
     async fn receive(&mut self, rows: RecordBatch) -> Result<(), RowsError> {
+        self.model.require_all_fields()?;
         let (sink, layout) = match &mut self.sink {
             Some(open) => open,
             unopened => {
