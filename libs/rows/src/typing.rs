@@ -153,7 +153,7 @@ pub(crate) fn is_numeric_identifier(text: &str) -> bool {
     has_leading_zeros(text) || is_too_long(text)
 }
 
-fn is_too_long(text: &str) -> bool {
+pub(crate) fn is_too_long(text: &str) -> bool {
     let text = text.trim();
     let is_integer = || text.trim_start_matches(['-', '+']).bytes().all(|byte| byte.is_ascii_digit());
     text.len() >= INTEGER_DIGITS_MAX && is_integer() && text.parse::<i64>().is_err()

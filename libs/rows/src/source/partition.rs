@@ -57,8 +57,11 @@ pub(super) fn columns(files: &[InputFile], known: &[&str]) -> Result<Vec<Partiti
     }
     let kind = |name: &str| {
         let values = files.iter().filter_map(|file| value(file, name));
+        let declared = first.table.as_ref().and_then(|table| table.field_with_name(name).ok());
         match ColumnType::new(values) {
-            ColumnType::Integer => ColumnType::Integer,
+            ColumnType::Integer if !declared.is_some_and(|field| field.data_type().is_string()) => {
+                ColumnType::Integer
+            }
             _ => ColumnType::Text,
         }
     };

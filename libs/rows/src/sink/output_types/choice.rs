@@ -239,8 +239,8 @@ fn declared_type(existing: &ExistingColumns, column: &SourceColumn<'_>) -> Optio
     let destination_type = existing.types.get(column.name);
     let is_accepted = destination_type.is_none_or(|it| is_same(declared, it));
     let applies = match existing.kind {
-        Kind::NewDelta if column.is_partition => is_accepted,
-        _ if column.is_partition || !always_converts(column.data_type, declared) => false,
+        _ if column.is_partition => is_accepted,
+        _ if !always_converts(column.data_type, declared) => false,
         // If the column has no time zone, the database would shift a timestamp with a zone into the server's zone.
         Kind::Database { .. } => is_accepted || destination_type.is_some_and(DataType::is_string),
         _ => true,

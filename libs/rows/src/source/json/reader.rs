@@ -23,7 +23,7 @@ use crate::source::json::key_order;
 use crate::source::text::columns::TextColumn;
 use crate::source::text::opened::ByteSource;
 use crate::source::text::table::{RawRows, Reject, RowReader};
-use crate::typing::{ColumnType, shortened};
+use crate::typing::{ColumnType, is_too_long, shortened};
 
 const LINE_BYTES_MAX: u64 = 64 << 20;
 /// Bytes after which a batch is full.
@@ -31,7 +31,7 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// The columns of the objects on these lines.
 pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String> {
-    let objects: Vec<IndexMap<String, Value>> =
+    let objects: Vec<IndexMap<String, Box<RawValue>>> =
         lines.split(|byte| *byte == b'\n').filter_map(object).collect();
     if objects.is_empty() {
         let first = lines.split(|byte| *byte == b'\n').find(|line| !line.trim_ascii().is_empty());
@@ -41,19 +41,25 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
     }
 
     let order = key_order::from_rows(objects.iter().map(|object| object.keys().map(String::as_str)));
-    let mut values: HashMap<String, Vec<Value>> = HashMap::new();
+    let mut values: HashMap<String, Vec<Box<RawValue>>> = HashMap::new();
     for (name, value) in objects.into_iter().flatten() {
         values.entry(name).or_default().push(value);
     }
 
     let column = |name: String| {
-        let values = values.remove(&name)?;
+        let written = values.remove(&name)?;
+        let texts = || written.iter().map(|value| value.get());
+        let values: Vec<Value> = texts().filter_map(value).collect();
         let mut seen = SeenKinds::default();
         values.iter().for_each(|value| seen.add(value));
 
         let (kind, nested) = match &type_of(&name, values) {
             DataType::Boolean => (ColumnType::Boolean, None),
             DataType::Int64 => (ColumnType::Integer, None),
+            // Arrow takes integers beyond 64 bits for floats.
+            DataType::Float64 if !texts().any(|text| text.contains(['.', 'e', 'E'])) => {
+                (ColumnType::new(texts()), None)
+            }
             DataType::Float64 => (ColumnType::Number, None),
             DataType::Utf8 | DataType::Null => (ColumnType::Text, None),
             nested => (ColumnType::Text, Some(nested.clone())),
@@ -64,7 +70,8 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
         let may_be_number = kind == ColumnType::Text && nested.is_none() && (has_numbers || other.is_none());
 
         // A text column that may be numeric records its first value that is not a number, or "" if it has no values.
-        let odd_value = may_be_number.then(|| other.unwrap_or_default());
+        let long_integer = || texts().find(|text| is_too_long(text)).map(str::to_owned);
+        let odd_value = may_be_number.then(|| other.or_else(long_integer).unwrap_or_default());
         let traits = ColumnTraits { odd_value, ..ColumnTraits::default() };
         Some(TextColumn { name, kind, nested, has_values, traits })
     };
@@ -77,6 +84,7 @@ fn type_of(name: &str, values: Vec<Value>) -> DataType {
     let objects: Vec<Value> = values.into_iter().map(object).collect();
     let inferred = infer_json_schema_from_iterator(objects.iter().map(Ok)).ok();
     let inferred = inferred.and_then(|schema| Some(schema.fields().first()?.data_type().clone()));
+    let widened = |inferred| widened(inferred, &Vec::from_iter(objects.iter().map(|object| &object[name])));
     let Some(nested) = inferred.as_ref().filter(|inferred| inferred.is_nested()).map(widened) else {
         return inferred.unwrap_or(DataType::Utf8);
     };
@@ -110,19 +118,37 @@ impl SeenKinds {
     }
 }
 
-fn object(line: &[u8]) -> Option<IndexMap<String, Value>> {
-    // Only the kinds of the values matter here, and a `Value` cannot hold infinity.
-    let finite = || replaced(line, &[(b"NaN", b"null"), (b"Infinity", b"0.5"), (b"1e999", b"1e0")]);
-    serde_json::from_slice(line).or_else(|_| serde_json::from_slice(&finite())).ok()
+fn object(line: &[u8]) -> Option<IndexMap<String, Box<RawValue>>> {
+    serde_json::from_slice(line).or_else(|_| serde_json::from_slice(&as_json(line))).ok()
 }
 
-/// Integers become floats: if the first lists hold only integers, the decoder would truncate later ones.
-fn widened(data_type: &DataType) -> DataType {
-    let field = |field: &FieldRef| Arc::new(Field::new(field.name(), widened(field.data_type()), true));
+/// Only the kind of a number matters here, and a `Value` cannot hold infinity.
+fn value(text: &str) -> Option<Value> {
+    let finite = || replaced(text.as_bytes(), &[(b"1e999", b"0.5")]);
+    serde_json::from_str(text).or_else(|_| serde_json::from_slice(&finite())).ok()
+}
+
+/// Integers become floats: if the first lists hold only integers, the decoder would truncate later ones. Those that a
+/// float would change stay integers, or become text.
+fn widened(data_type: &DataType, values: &[&Value]) -> DataType {
+    let field = |field: &FieldRef, values: Vec<&Value>| {
+        Arc::new(Field::new(field.name(), widened(field.data_type(), &values), true))
+    };
+    let is_long = |value: &&Value| value.as_f64().is_some_and(|number| number.abs() >= 2_f64.powi(53));
+    let is_float =
+        |value: &&Value| value.as_f64().is_some_and(|number| value.is_f64() && number.abs() < 2_f64.powi(63));
     match data_type {
+        DataType::Int64 if values.iter().any(is_long) => DataType::Int64,
+        DataType::Float64 if values.iter().any(is_long) && !values.iter().any(is_float) => DataType::Utf8,
         DataType::Int64 | DataType::Null => DataType::Float64,
-        DataType::List(element) => DataType::List(field(element)),
-        DataType::Struct(fields) => DataType::Struct(fields.iter().map(field).collect()),
+        DataType::List(element) => DataType::List(field(
+            element,
+            values.iter().filter_map(|value| value.as_array()).flatten().collect(),
+        )),
+        DataType::Struct(fields) => {
+            let member = |it: &FieldRef| field(it, values.iter().map(|value| &value[it.name()]).collect());
+            DataType::Struct(fields.iter().map(member).collect())
+        }
         other => other.clone(),
     }
 }
@@ -351,6 +377,16 @@ mod tests {
         use ColumnType::{Boolean, Integer, Number, Text};
         assert_eq!(kinds, [("id", Integer), ("fee", Number), ("paid", Boolean), ("plan", Text), ("x", Text)]);
         assert!(columns[4].nested.is_some());
+    }
+
+    #[test]
+    fn integers_that_a_float_would_change_are_not_read_as_floats() {
+        let line = br#"{"hash": 18446744073709551615, "ids": [9007199254740993], "hashes": [18446744073709551615], "counts": [1]}"#;
+        let columns = columns(line).unwrap();
+        assert_eq!(columns[0].kind, ColumnType::Text);
+        let lists = [DataType::Int64, DataType::Utf8, DataType::Float64]
+            .map(|item| Some(DataType::new_list(item, true)));
+        assert_eq!(Vec::from_iter(columns[1..].iter().map(|column| column.nested.clone())), lists);
     }
 
     #[test]

@@ -49,7 +49,7 @@ use crate::source::row_origins::{self, RowOrigins};
 use crate::source::text::columns::{TextColumn, TextColumns};
 use crate::source::text::hidden_columns;
 use crate::source::text::opened::{ByteSource, OpenedText, scattered_lines};
-use crate::typing::{ColumnType, typed};
+use crate::typing::{ColumnType, is_too_long, typed};
 use crate::{RowsError, cores};
 
 #[cfg(fuzzing)]
@@ -232,7 +232,11 @@ impl TextTable {
 
         let as_texts = found.iter().enumerate().filter(|(_, column)| has_texts && column.nested.is_none());
         for (index, column) in as_texts {
-            let field = |name: String| Arc::new(column::written(&name, column.kind));
+            // JSON's long integers are read as text, but stay numbers in JSON.
+            let has_long_integers =
+                format == TextFormat::Ndjson && column.traits.odd_value.as_deref().is_some_and(is_too_long);
+            let kind = if has_long_integers { ColumnType::Number } else { column.kind };
+            let field = |name: String| Arc::new(column::written(&name, kind));
             sources.push((field(hidden_columns::written(&column.name)), ColumnSource::Written(index)));
             sources.push((field(hidden_columns::fed(&column.name, false)), ColumnSource::Fed(index)));
             let texts = column::written(&hidden_columns::fed(&column.name, true), column.kind);
