@@ -14,19 +14,21 @@ mod text_form;
 
 pub(crate) use literals::infinity;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use adbc_core::{Connection as _, Statement as _};
 use adbc_driver_manager::ManagedStatement;
-use datafusion::arrow::array::{ArrayRef, AsArray as _};
+use datafusion::arrow::array::{ArrayRef, AsArray as _, RecordBatchReader};
 use datafusion::arrow::datatypes::{DataType, Field, Int64Type, Schema, SchemaRef};
+use datafusion::arrow::error::ArrowError;
+use datafusion::arrow::ipc::reader::StreamReader;
+use datafusion::arrow::ipc::writer::StreamWriter;
 
 use self::open::{DbSession, Vendor};
 use self::pgvector::VectorType;
 use self::postgresql::{LongNumbers, SqlType};
-use self::text_form::Reading;
 use crate::RowsError;
 use crate::address::{Partition, PartitionValue, literal};
 use crate::convert::Precision;
@@ -58,12 +60,8 @@ pub(crate) struct DatabaseAddress {
 /// The columns whose values an export could not copy exactly.
 #[derive(Debug, Clone, Default)]
 pub struct ExportLosses {
-    /// NUMERIC columns that have lost digits.
-    pub(crate) rounded: Vec<String>,
     /// Arrays of several dimensions, which have become one list.
     pub(crate) flattened: Vec<String>,
-    /// Names that several columns of a query have. Only the first of them is read.
-    pub(crate) repeated: Vec<String>,
     /// Columns in PostgreSQL's wire format.
     pub(crate) raw: Vec<String>,
     /// Whether an integer column may really be MONEY, in cents.
@@ -222,59 +220,43 @@ impl DatabaseAddress {
         path: &Path,
     ) -> Result<ExportLosses, RowsError> {
         let mut reading = self.reading(session, query.to_owned());
-        // Only the values show which type a NUMERIC column needs, so the query may have to run twice.
-        let mut long_numbers = LongNumbers::default();
-        for _ in 0..2 {
-            if let Some(schema) =
-                self.try_to_copy(session, &mut reading, rows_to_skip, path, &mut long_numbers)?
-            {
-                let mut names = HashSet::new();
-                let repeated =
-                    schema.fields().iter().map(|field| field.name()).filter(|name| !names.insert(*name));
-                let repeated = BTreeSet::from_iter(repeated).into_iter().cloned().collect();
-                return Ok(ExportLosses {
-                    rounded: long_numbers.rounded(&schema),
-                    repeated,
-                    ..reading.losses
-                });
-            }
-        }
-
-        Err(RowsError::file(
-            self,
-            "a NUMERIC column has changed while it was read; cast it to text in a query",
-        ))
-    }
-
-    /// Returns the types in which the rows were written, or `None` if the copy must be repeated with other types.
-    fn try_to_copy(
-        &self,
-        session: &mut DbSession,
-        reading: &mut Reading,
-        rows_to_skip: usize,
-        path: &Path,
-        long_numbers: &mut LongNumbers,
-    ) -> Result<Option<SchemaRef>, RowsError> {
         // This request comes first: a connection returns the rows of only one query at a time.
         let cents = self.cents(session) as f64;
         let mut statement = self.statement(session, &reading.query)?;
-        let rows = statement.execute().map_err(|error| self.error(&error))?;
-        let plain = reading.schema(&postgresql::plain_schema(&rows.schema()));
-        let schema = long_numbers.widen(&plain);
+        let mut rows: Box<dyn RecordBatchReader + '_> =
+            statement.execute().map_err(|error| self.error(&error))?;
+        let failed = |error: ArrowError| RowsError::storage(self, error);
+
+        // Only the values show which type a NUMERIC column needs, and a statement such as `DELETE` can run only once.
+        let mut long_numbers = LongNumbers::default();
+        if rows.schema().fields().iter().any(|field| postgresql::is_numeric(field)) {
+            let spool = tempfile::NamedTempFile::new()?;
+            let mut writer = StreamWriter::try_new_buffered(spool.reopen()?, &rows.schema())?;
+            for batch in rows {
+                let batch = batch.map_err(failed)?;
+                long_numbers.observe(&batch);
+                writer.write(&batch)?;
+            }
+            writer.finish()?;
+            writer.flush()?;
+            rows = Box::new(StreamReader::try_new_buffered(spool.into_file(), None)?);
+        }
+
+        let schema = long_numbers.widen(&reading.schema(&postgresql::plain_schema(&rows.schema())));
+        let schema = with_distinct_names(schema);
         let out = std::fs::File::create(path)?;
         let mut encoder = crate::sink::parquet(&schema, path, Box::new(out))?;
         let mut rows_to_skip = rows_to_skip;
         for batch in rows {
-            let batch = batch.map_err(|error| RowsError::storage(self, error))?;
+            let batch = batch.map_err(failed)?;
             let skipped = rows_to_skip.min(batch.num_rows());
             rows_to_skip -= skipped;
-            let batch = batch.slice(skipped, batch.num_rows() - skipped);
-            long_numbers.observe(&batch);
-            let batch = reading.apply_flags(&batch).map_err(|error| RowsError::storage(self, error))?;
+            let batch =
+                reading.apply_flags(&batch.slice(skipped, batch.num_rows() - skipped)).map_err(failed)?;
             encoder.write(&postgresql::as_plain(&batch, &schema, cents)?)?;
         }
         encoder.finish()?;
-        Ok((long_numbers.widen(&plain) == schema).then(|| Arc::clone(&schema)))
+        Ok(reading.losses)
     }
 
     /// Adds a first row to the query that shows the type of each column. Otherwise SQLite's driver infers the
@@ -505,6 +487,16 @@ impl DatabaseAddress {
             format!("the {what} already exists; --write append adds to it, --write replace empties it"),
         ))
     }
+}
+
+/// Numbers the names that a query repeats.
+fn with_distinct_names(schema: SchemaRef) -> SchemaRef {
+    let names = Vec::from_iter(schema.fields().iter().map(|field| field.name().clone()));
+    if names.iter().collect::<HashSet<_>>().len() == names.len() {
+        return schema;
+    }
+    let fields = schema.fields().iter().zip(crate::source::distinct_names(&names));
+    Arc::new(Schema::new(Vec::from_iter(fields.map(|(field, name)| Field::clone(field).with_name(name)))))
 }
 
 /// Whether the rows violate a constraint of the user. A duplicate in the list of runs or in PostgreSQL's catalog does

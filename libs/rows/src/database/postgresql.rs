@@ -1,6 +1,6 @@
 //! Converts columns between types that PostgreSQL has and Arrow does not, in both directions.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use datafusion::arrow::array::{
@@ -92,7 +92,7 @@ pub(super) fn with_money_domains(schema: &Schema, base_types: &BTreeMap<String, 
 }
 
 /// The driver returns NUMERIC as text, because it may have more digits than any number type here.
-fn is_numeric(field: &Field) -> bool {
+pub(super) fn is_numeric(field: &Field) -> bool {
     // The key's value is not checked, because a domain over NUMERIC has its own type name. All other types with this
     // key are returned as binary.
     field.data_type().is_string() && field.metadata().contains_key(UNDECODED)
@@ -107,70 +107,61 @@ pub(super) fn plain_schema(schema: &Schema) -> SchemaRef {
     Arc::new(Schema::new(schema.fields().iter().map(plain).collect::<Vec<_>>()))
 }
 
-/// Finds the NUMERIC columns that a float would round. A column with only integers, such as identifiers, can be read
-/// as a decimal instead.
+/// Finds the NUMERIC columns that a float would change. They are read as decimals, or else as text.
 #[derive(Default)]
-pub(super) struct LongNumbers {
-    /// Indexes of the columns that have any number whose digits a float would change.
-    rounded: HashSet<usize>,
-    /// Indexes of the columns that have an integer whose magnitude is above 2^53.
-    long: HashSet<usize>,
-    /// Indexes of the columns that have a fraction, or too many digits for a decimal.
-    not_widenable: HashSet<usize>,
+pub(super) struct LongNumbers(BTreeMap<usize, Digits>);
+
+/// The most digits that a column has before and after the point.
+#[derive(Default)]
+struct Digits {
+    integer: usize,
+    fraction: usize,
+    is_changed_by_float: bool,
+    /// The column has `NaN` or `Infinity`, which a decimal cannot hold.
+    has_words: bool,
 }
 
 impl LongNumbers {
     pub(super) fn observe(&mut self, rows: &RecordBatch) {
         for (index, (field, column)) in rows.schema_ref().fields().iter().zip(rows.columns()).enumerate() {
+            let Some(numbers) = column.as_string_opt::<i32>() else { continue };
             if !is_numeric(field) {
                 continue;
             }
-            let Some(numbers) = column.as_string_opt::<i32>() else { continue };
-            if !self.rounded.contains(&index) && numbers.iter().flatten().any(is_rounded_by_float) {
-                self.rounded.insert(index);
-            }
-            for text in numbers.iter().flatten() {
-                let digits = text.trim_start_matches('-');
-                let limit = 10_u128.pow(u32::from(DECIMAL128_MAX_PRECISION));
-                let Some(value) = digits.parse::<u128>().ok().filter(|it| *it < limit) else {
-                    self.not_widenable.insert(index);
-                    break;
-                };
-                if value > (1_u128 << f64::MANTISSA_DIGITS) {
-                    self.long.insert(index);
-                }
+            let digits = self.0.entry(index).or_default();
+            for text in numbers.iter().flatten().map(|text| text.trim_start_matches('-')) {
+                let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
+                digits.integer = digits.integer.max(integer.trim_start_matches('0').len());
+                digits.fraction = digits.fraction.max(fraction.len());
+                digits.has_words |= text.starts_with(char::is_alphabetic);
+                digits.is_changed_by_float = digits.is_changed_by_float || is_changed_by_float(text);
             }
         }
     }
 
-    /// The names of the columns that lose digits in `schema`.
-    pub(super) fn rounded(&self, schema: &Schema) -> Vec<String> {
-        let floats = schema.fields().iter().enumerate().filter(|(_, field)| field.data_type().is_floating());
-        floats
-            .filter(|(index, _)| self.rounded.contains(index))
-            .map(|(_, field)| field.name().clone())
-            .collect()
-    }
-
-    /// Turns the columns of long integers in a [`plain_schema`] into decimals.
+    /// Changes the types of such columns in a [`plain_schema`].
     pub(super) fn widen(&self, schema: &Schema) -> SchemaRef {
         let mut fields = schema.fields().to_vec();
-        for (index, field) in fields.iter_mut().enumerate() {
-            if self.long.contains(&index) && !self.not_widenable.contains(&index) {
-                *field = Arc::new(Field::new(
-                    field.name(),
-                    DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0),
-                    true,
-                ));
-            }
+        for (index, digits) in self.0.iter().filter(|(_, digits)| digits.is_changed_by_float) {
+            let fits = digits.integer + digits.fraction <= usize::from(DECIMAL128_MAX_PRECISION)
+                && !digits.has_words;
+            let data_type = if fits {
+                DataType::Decimal128(DECIMAL128_MAX_PRECISION, digits.fraction as i8)
+            } else {
+                DataType::Utf8
+            };
+            fields[*index] = Arc::new(Field::new(fields[*index].name(), data_type, true));
         }
         Arc::new(Schema::new(fields))
     }
 }
 
-fn is_rounded_by_float(text: &str) -> bool {
+/// Integers above 2^53 always count, so that identifiers get the same type on each day.
+fn is_changed_by_float(text: &str) -> bool {
+    let is_long_integer = || text.parse::<u128>().is_ok_and(|value| value > 1 << f64::MANTISSA_DIGITS);
     let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text };
-    text.len() > f64::DIGITS as usize && text.parse::<f64>().map(|it| it.to_string()).as_deref() != Ok(text)
+    text.len() > f64::DIGITS as usize
+        && (is_long_integer() || text.parse::<f64>().map(|it| it.to_string()).as_deref() != Ok(text))
 }
 
 fn plain_type(field: &Field) -> DataType {

@@ -51,6 +51,7 @@ use tempfile::{NamedTempFile, TempDir};
 pub use self::catalog::Plan;
 use self::catalog::{Catalog, CatalogTable};
 pub use self::csv::CsvFormatOptions;
+pub(crate) use self::csv::distinct_names;
 pub(crate) use self::declared::SourceColumn;
 use self::declared::{DeclaredColumns, PartitionTypes};
 use self::files::InputFile;

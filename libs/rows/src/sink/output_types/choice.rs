@@ -139,7 +139,8 @@ impl TypeChoice {
         own.retain(|name, _| existing.types.contains_key(name) || !existing.partitions.contains(name));
         types.existing = existing.types;
         let is_written = |name: &&String| kept.names.contains(name) && !types.leaves_out(name);
-        let mut losses = messages::export_losses(&source.losses, is_written, kept.are_named);
+        let mut losses = messages::export_losses(&source.losses, is_written, kept.are_named)
+            .map_err(RowsError::Unusable)?;
         losses.extend(messages::text_as_bytes(&as_bytes, kept.are_named));
         Ok(Self { types, unverified, own, disputed: existing.disputed, losses })
     }

@@ -32,10 +32,11 @@ fn warning(columns: &[&String], are_named: bool, text: impl Fn(&str) -> String) 
 }
 
 pub(super) fn too_narrow(column: &String, is_named: bool, to: &DataType) -> Reason {
+    let cast = if to.is_floating() { "cast a NUMERIC such as avg(x) to float8 in the query, " } else { "" };
     // The fields of an object may be named by the data.
     let to = if to.is_nested() { "type".to_owned() } else { to.to_string() };
     about(&[column], is_named, |it| {
-        format!("{it} has a value that the destination's {to} cannot hold; {REMEDIES}")
+        format!("{it} has a value that the destination's {to} cannot hold; {cast}{REMEDIES}")
     })
 }
 
@@ -75,40 +76,25 @@ pub(super) fn disputed(columns: &[&String], are_named: bool) -> Option<Reason> {
     })
 }
 
+/// Fails if a column that is written has lost its dimensions.
 pub(super) fn export_losses(
     losses: &ExportLosses,
     is_written: impl Fn(&&String) -> bool,
     are_named: bool,
-) -> Vec<Reason> {
-    let warnings = [
-        (
-            &losses.rounded,
-            "loses digits of",
-            "NUMERIC is read as a float; cast it to text in a query to keep them, or to float8 to accept the loss",
-        ),
-        (
-            &losses.flattened,
-            "loses the dimensions of",
-            "an array is read as one list; select it with ::text in a query to keep them",
-        ),
-        (
-            &losses.repeated,
-            "has only the first values of",
-            "the query has several columns of one name; rename the others with AS to keep them",
-        ),
-        (
-            &losses.raw,
-            "may have wrong nulls or raw bytes in",
-            "the driver cannot decode the type; cast it to text in the query",
-        ),
-    ];
-    let warnings = warnings.into_iter().filter_map(|(columns, loss, cause)| {
-        let columns = Vec::from_iter(columns.iter().filter(&is_written));
-        warning(&columns, are_named, |it| format!("the output {loss} {it}, because {cause}"))
+) -> Result<Vec<Reason>, Reason> {
+    let flattened = warning(&Vec::from_iter(losses.flattened.iter().filter(&is_written)), are_named, |it| {
+        format!(
+            "the output would lose the dimensions of {it}, because an array is read as one list; select it with ::text in a query, or leave it out with `keep`"
+        )
     });
-
+    let raw = warning(&Vec::from_iter(losses.raw.iter().filter(&is_written)), are_named, |it| {
+        format!(
+            "the output may have wrong nulls or raw bytes in {it}, because the driver cannot decode the type; cast it to text in the query"
+        )
+    });
     let cents = "the types of this statement's integers are unknown, so MONEY would be read in cents; use version 1.13 of the driver, or cast it to float8";
-    warnings.chain(losses.may_have_cents.then(|| cents.into())).collect()
+    flattened
+        .map_or_else(|| Ok(raw.into_iter().chain(losses.may_have_cents.then(|| cents.into())).collect()), Err)
 }
 
 pub(super) fn text_as_bytes(columns: &[&String], are_named: bool) -> Option<Reason> {

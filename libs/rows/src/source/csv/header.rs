@@ -287,7 +287,7 @@ pub(super) fn is_repeated<'a>(header: &[String], line: impl Iterator<Item = &'a 
 }
 
 /// Trims the names. An empty name becomes `column_N`, and a repeated one gets a number.
-pub(super) fn distinct(names: &[String]) -> Vec<String> {
+pub(crate) fn distinct(names: &[String]) -> Vec<String> {
     // For each name that is taken, the number from which its repetitions look for a free name.
     let mut next_numbers: HashMap<String, usize> = HashMap::new();
     let mut distinct = Vec::with_capacity(names.len());

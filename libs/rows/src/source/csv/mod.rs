@@ -26,4 +26,5 @@ pub(super) use self::decimal_mark::only as agreed_mark;
 pub(super) use self::dialect::CsvDialect;
 pub(super) use self::ending::cut_ending;
 pub use self::form::CsvFormatOptions;
+pub(crate) use self::header::distinct as distinct_names;
 pub(super) use self::reader::{ColumnSelection, CsvReader};
