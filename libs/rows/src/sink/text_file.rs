@@ -95,11 +95,7 @@ fn flat(rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
     let mut columns: Vec<ArrayRef> = Vec::with_capacity(rows.num_columns());
     for (field, column) in rows.schema_ref().fields().iter().zip(rows.columns()) {
         let column = if field.data_type().is_nested() { as_json(field, column)? } else { as_text(column) };
-        // Only a name that could run as a spreadsheet formula is escaped. One such as `@timestamp` is harmless,
-        // and programs need it unchanged.
-        let name =
-            if field.name().contains(['=', '(', '|']) { marked(field.name()) } else { field.name().into() };
-        fields.push(Arc::new(Field::new(name, column.data_type().clone(), true)));
+        fields.push(Arc::new(Field::new(marked(field.name()), column.data_type().clone(), true)));
         columns.push(column);
     }
     Ok(RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?)

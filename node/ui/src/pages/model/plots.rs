@@ -8,6 +8,7 @@ use starling_monitoring::alerts::{condition_of, matches_pattern};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::series_response::Line as Series;
 use starling_proto::admin::{Model, Resource, SeriesRequest, SeriesResponse, VersionTraffic};
+use starling_tensors::spreadsheet::marked;
 
 use super::history::{ModelHistory, labelled};
 use crate::formatting::{number, weight};
@@ -253,7 +254,7 @@ pub(super) fn error_rate<'a>(traffic: impl IntoIterator<Item = &'a VersionTraffi
 /// Formats the series as CSV. Unknown values are empty.
 pub(super) fn csv(series: &SeriesResponse) -> String {
     let name = |line: &Series| format!("{} {}", line.signal, line.version).trim_end().to_owned();
-    let names: Vec<String> = series.lines.iter().map(name).collect();
+    let names: Vec<String> = series.lines.iter().map(|line| marked(&name(line)).into_owned()).collect();
     let mut csv = format!("time,{}\n", names.join(","));
     let steps = series.lines.iter().map(|line| line.values.len()).max().unwrap_or(0);
     for step in 0..steps {
