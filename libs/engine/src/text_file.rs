@@ -1,12 +1,10 @@
-//! Reads text files in UTF-8 or UTF-16, with or without a byte-order mark. Other encodings are refused, never
-//! guessed.
+//! Reads text files in UTF-8, or in UTF-16 with a byte-order mark. Other encodings are refused, never guessed.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use encoding_rs::{UTF_16BE, UTF_16LE};
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use starling_tensors::encoding::utf8;
 
 /// Reason why a text cannot be read. Its message follows "cannot be read: ".
 #[derive(Debug, thiserror::Error)]
@@ -17,7 +15,7 @@ pub enum TextError {
     #[error("it is larger than {0} bytes")]
     TooLarge(u64),
     /// The file has another encoding, or contains no text.
-    #[error("line {line}, column {column} is neither UTF-8 nor UTF-16; if this is a text, save it as UTF-8")]
+    #[error("line {line}, column {column} is not UTF-8; if this is a text, save it as UTF-8")]
     NotUnicode {
         /// Number of the line; the first is 1.
         line: usize,
@@ -32,32 +30,19 @@ pub fn read_file(path: &Path, bytes_max: u64) -> Result<String, TextError> {
 
 pub fn read(source: impl Read, bytes_max: u64) -> Result<String, TextError> {
     let mut bytes = Vec::new();
-    utf8(source)?.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
+    utf8(source, None).take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > bytes_max {
         return Err(TextError::TooLarge(bytes_max));
+    }
+    // UTF-16 without a mark would pass for UTF-8.
+    if bytes.iter().take(2).any(|byte| *byte == 0) {
+        return Err(TextError::NotUnicode { line: 1, column: 1 });
     }
     String::from_utf8(bytes).map_err(|error| {
         let text = String::from_utf8_lossy(&error.as_bytes()[..error.utf8_error().valid_up_to()]);
         let last_line = text.rsplit('\n').next().unwrap_or_default();
         TextError::NotUnicode { line: text.matches('\n').count() + 1, column: last_line.chars().count() + 1 }
     })
-}
-
-/// Converts a text to UTF-8, without a byte-order mark. Bytes that are not UTF-16 pass unchanged, so that the
-/// caller can report where the text is not valid.
-pub fn utf8(mut source: impl Read) -> io::Result<impl Read> {
-    let mut head = Vec::with_capacity(2);
-    source.by_ref().take(2).read_to_end(&mut head)?;
-    // Recognises UTF-16 without a mark. All formats here begin with an ASCII character, and none contains the
-    // character 0.
-    let encoding = match head[..] {
-        [0, _] => Some(UTF_16BE),
-        [_, 0] => Some(UTF_16LE),
-        _ => None,
-    };
-    let mut builder = DecodeReaderBytesBuilder::new();
-    builder.encoding(encoding).utf8_passthru(true).strip_bom(true);
-    Ok(builder.build(io::Cursor::new(head).chain(source)))
 }
 
 #[cfg(test)]
@@ -76,8 +61,6 @@ mod tests {
         for (saved_as, bytes) in [
             ("UTF-8", TEXT.as_bytes().to_vec()),
             ("UTF-8 with a mark", marked.as_bytes().to_vec()),
-            ("UTF-16 LE", utf16(TEXT, u16::to_le_bytes)),
-            ("UTF-16 BE", utf16(TEXT, u16::to_be_bytes)),
             ("UTF-16 LE with a mark", utf16(&marked, u16::to_le_bytes)),
             ("UTF-16 BE with a mark", utf16(&marked, u16::to_be_bytes)),
         ] {
@@ -91,10 +74,8 @@ mod tests {
     #[test]
     fn another_encoding_is_refused_with_its_position_and_a_remedy() {
         let refused = read(&b"a: 1\nname: M\xfcller"[..], 100).unwrap_err().to_string();
-        assert_eq!(
-            refused,
-            "line 2, column 8 is neither UTF-8 nor UTF-16; if this is a text, save it as UTF-8"
-        );
+        assert_eq!(refused, "line 2, column 8 is not UTF-8; if this is a text, save it as UTF-8");
+        assert!(matches!(read(&utf16(TEXT, u16::to_le_bytes)[..], 100), Err(TextError::NotUnicode { .. })));
     }
 
     #[test]

@@ -11,6 +11,7 @@ pub mod coercion;
 mod data_type;
 pub mod decimals;
 pub mod elements;
+pub mod encoding;
 pub mod json_column;
 pub mod json_records;
 mod json_syntax;

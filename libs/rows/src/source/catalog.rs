@@ -118,8 +118,11 @@ impl Catalog {
             files.retain(|file| file.file.size() > 0);
         }
 
-        let format =
-            if images::select(&mut files, &mut notes) { InputFormat::Images } else { common_format(&files)? };
+        let format = if images::select(&mut files, &mut notes) {
+            InputFormat::Images
+        } else {
+            common_format(&files, &specified.form)?
+        };
         let converted = ParquetCopies::from_files(format, &files).await?;
         let mut found = match text_format(format) {
             None if format == InputFormat::Images => images::columns(&files),
@@ -209,7 +212,7 @@ pub(super) fn text_format(format: InputFormat) -> Option<TextFormat> {
     }
 }
 
-fn common_format(files: &[InputFile]) -> Result<InputFormat, RowsError> {
+fn common_format(files: &[InputFile], form: &CsvFormatOptions) -> Result<InputFormat, RowsError> {
     let mut common: Option<(InputFormat, &InputFile)> = None;
     for file in files {
         // Checking a remote file means fetching it, so the same extension is assumed to mean the same format.
@@ -220,7 +223,7 @@ fn common_format(files: &[InputFile]) -> Result<InputFormat, RowsError> {
         }
         let invalid = |reason: String| RowsError::file(&file.name, reason);
         let opened = file.file.open().map_err(|error| invalid(error.to_string()))?;
-        let format = format::recognise(opened).map_err(invalid)?;
+        let format = format::recognise(opened, form).map_err(invalid)?;
         match common {
             Some((other, first)) if other != format => {
                 let reason = format!("it is {format}, and {} is {other}; choose with a pattern", first.name);
@@ -445,7 +448,7 @@ mod tests {
         let path = folder.path().join("broken.xlsx");
         std::fs::write(&path, b"PK\x03\x04....").unwrap();
         let files = vec![InputFile::local(path).unwrap()];
-        assert_eq!(common_format(&files).unwrap(), InputFormat::Csv);
+        assert_eq!(common_format(&files, &CsvFormatOptions::default()).unwrap(), InputFormat::Csv);
         let refused = Catalog::inspect(files, &TextOptions::default()).await.err().unwrap().to_string();
         assert!(refused.contains("broken.xlsx: the workbook cannot be read"), "{refused}");
     }

@@ -8,6 +8,7 @@ use super::csv::CsvFormatOptions;
 use super::parquet::{arrow_file, avro_file};
 use super::text::opened::{ByteSource, OpenedText, peek};
 use super::text::workbook;
+use crate::quarantine::ENCODING_ADVICE;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum InputFormat {
@@ -49,19 +50,19 @@ const TEXT_BYTES: usize = 4096;
 /// A source whose format is known. It can still be read from its beginning.
 pub(super) struct RecognisedSource {
     pub format: InputFormat,
-    /// Strings are decoded to UTF-8.
+    /// Text is decoded to UTF-8.
     pub source: ByteSource,
-    /// Reports how a text was decoded.
+    /// Reports which sheet of a workbook is read.
     pub note: Option<String>,
 }
 
 /// Returns only the format. A workbook counts as CSV and is not opened, which would take as long as reading its rows.
-pub(super) fn recognise(source: ByteSource) -> Result<InputFormat, String> {
+pub(super) fn recognise(source: ByteSource, form: &CsvFormatOptions) -> Result<InputFormat, String> {
     let (head, source) = peek(source, HEAD_BYTES).map_err(|error| error.to_string())?;
     if workbook::is_workbook(&head) {
         Ok(InputFormat::Csv)
     } else {
-        Ok(recognise_source(source, &CsvFormatOptions::default())?.format)
+        Ok(recognise_source(source, form)?.format)
     }
 }
 
@@ -94,7 +95,12 @@ pub(super) fn recognise_source(
     // Text tables contain tabs and line ends, but hardly any other control characters.
     let controls = begin.iter().filter(|byte| byte.is_ascii_control() && !byte.is_ascii_whitespace()).count();
     if controls * 100 > begin.len() {
-        return Err("the file is neither text nor Parquet; write the table as Parquet".to_owned());
+        let encoding = match begin {
+            [1..=255, 0, ..] => "utf-16le",
+            [0, 1..=255, ..] => "utf-16be",
+            _ => return Err("the file is neither text nor Parquet; write the table as Parquet".to_owned()),
+        };
+        return Err(format!("it is not UTF-8; {}", ENCODING_ADVICE.replace("windows-1252", encoding)));
     }
 
     let first = text.sample.trim_ascii_start().first().copied();

@@ -25,9 +25,9 @@ pub fn read(path: &Path) -> Result<String, CliError> {
 /// Reads a file that is ASCII except for its comments, such as PEM.
 pub fn bytes(path: &Path) -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
-    let read = File::open(path)
-        .and_then(text_file::utf8)
-        .and_then(|text| text.take(BYTES_MAX).read_to_end(&mut bytes));
+    let read = File::open(path).and_then(|file| {
+        starling_tensors::encoding::utf8(file, None).take(BYTES_MAX).read_to_end(&mut bytes)
+    });
     match read {
         Ok(_) => Ok(bytes),
         Err(error) => Err(CliError::Local(format!("{} cannot be read: {error}", path.display()))),

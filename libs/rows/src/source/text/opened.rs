@@ -5,13 +5,11 @@ use std::io::{self, Cursor, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use encoding_rs::{Encoding, UTF_16BE, UTF_16LE};
-use encoding_rs_io::DecodeReaderBytesBuilder;
 use flate2::read::MultiGzDecoder;
+use starling_tensors::encoding::utf8;
 
 use crate::source::csv::CsvFormatOptions;
 use crate::source::json::objects_on_lines;
-use crate::source::text::encoding;
 use crate::source::text::workbook::{self, Workbook};
 use crate::storage::FileHandle;
 
@@ -21,7 +19,6 @@ const PROBES: u64 = 32;
 const PROBE_BYTES: u64 = 1 << 15;
 /// Number of bytes that identify a compressed file or a workbook.
 const MARK_BYTES: u64 = 4;
-const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
 
 pub(in crate::source) type ByteSource = Box<dyn Read + Send>;
 
@@ -56,7 +53,7 @@ impl OpenedText {
                 let reason = "--csv sheet names a sheet, but this file is not a workbook";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
             }
-            source => decoded(source, form.encoding)?,
+            source => (Box::new(utf8(source, form.encoding)) as ByteSource, None),
         };
         let mut rest = objects_on_lines::on_lines(with_line_feeds(source)?)?;
         let mut sample = Vec::new();
@@ -134,35 +131,6 @@ fn sheet(source: ByteSource, name: Option<&str>) -> io::Result<(ByteSource, Opti
     Ok((csv, Some(note)))
 }
 
-/// Converts the source to UTF-8. Also returns a note for the user if the encoding had to be guessed.
-fn decoded(
-    source: ByteSource,
-    specified: Option<&'static Encoding>,
-) -> io::Result<(ByteSource, Option<String>)> {
-    let (head, mut source) = peek(source, SAMPLE_BYTES)?;
-    let encoding = match head[..] {
-        _ if specified.is_some() => specified,
-        // UTF-16 begins with a byte order mark, or else with an ASCII character, one of whose two bytes is 0.
-        [0xff, 0xfe, ..] | [_, 0, ..] => Some(UTF_16LE),
-        [0xfe, 0xff, ..] | [0, _, ..] => Some(UTF_16BE),
-        _ => None,
-    };
-    if head.starts_with(UTF8_MARK) {
-        source.read_exact(&mut [0; UTF8_MARK.len()])?;
-        return Ok((source, None));
-    }
-    let is_invalid_utf8 = std::str::from_utf8(&head).is_err_and(|error| error.error_len().is_some());
-    let may_guess = encoding.is_none() && is_invalid_utf8 && !head.contains(&0);
-    let guessed = if may_guess { encoding::guessed(&head) } else { None };
-    let Some(encoding) = encoding.or(guessed) else { return Ok((source, None)) };
-    let note = guessed.map(|guessed| {
-        let name = guessed.name().to_lowercase();
-        format!("the file is not UTF-8, and is read as {name}; --csv encoding=… sets another encoding")
-    });
-    let decoder = DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(source);
-    Ok((Box::new(decoder), note))
-}
-
 /// Replaces the line ends of old Macintosh files, so that their lines can be counted and sampled.
 fn with_line_feeds(source: ByteSource) -> io::Result<ByteSource> {
     let (head, source) = peek(source, SAMPLE_BYTES)?;
@@ -220,9 +188,7 @@ mod tests {
         for (saved_as, bytes) in [
             ("UTF-8", TEXT.into()),
             ("UTF-8 with a mark", marked.clone().into()),
-            ("UTF-16 LE", utf16(TEXT, u16::to_le_bytes)),
             ("UTF-16 BE with a mark", utf16(&marked, u16::to_be_bytes)),
-            ("Windows-1252", b"name,price\r\nM\xfcller,5 \x80\r\n".to_vec()),
             ("gzip", gzip.finish().unwrap()),
             ("zstd", zstd::encode_all(TEXT.as_bytes(), 0).unwrap()),
         ] {

@@ -417,11 +417,17 @@ impl Case {
 
     /// Returns the values of each column as a model gets them. A bad row is an error.
     async fn read(&self, bytes: Vec<u8>, state: &SessionState) -> Result<Vec<Vec<String>>, RowsError> {
-        let options = TextOptions::default();
+        let mut options = TextOptions::default();
+        options.form.encoding = match self.style.encoding {
+            Encoding::Utf16Le => Some(encoding_rs::UTF_16LE),
+            Encoding::Windows1252 => Some(encoding_rs::WINDOWS_1252),
+            _ => None,
+        };
         let recognised = format::recognise_source(Box::new(Cursor::new(bytes)), &options.form)
             .map_err(RowsError::Refused)?;
         assert_eq!(recognised.format, InputFormat::Csv);
 
+        options.form.encoding = None;
         let text = OpenedText::new(recognised.source, &options.form)?;
         let schema = infer_schema(&text, TextFormat::Csv, "file", &options, &mut Vec::new())?;
         let found: Vec<&str> = schema.fields().iter().map(|field| field.name().as_str()).collect();

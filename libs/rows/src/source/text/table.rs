@@ -33,7 +33,7 @@ use starling_tensors::categories::Cells;
 use crate::column::{self, ColumnTraits};
 use crate::mapping::NeededKeys;
 use crate::number_format::{DecimalMark, NumberFormat};
-use crate::quarantine::{BadRow, Cause, Quarantine, RowOrigin, values_of};
+use crate::quarantine::{BadRow, Cause, ENCODING_ADVICE, Quarantine, RowOrigin, values_of};
 use crate::sink::OutputTypes;
 use crate::source::csv::{
     Block, ColumnSelection, CsvBlocks, CsvDialect, CsvFormatOptions, CsvReader, agreed_mark, cut_ending,
@@ -285,7 +285,10 @@ fn inspect_text(
             let has_all_keys = text.complete || late.as_ref().is_some_and(|late| late.is_complete);
             let late = late.map(|late| late.lines).unwrap_or_default();
             let columns = json::reader::columns(&[text.sampled_lines(), &late].concat());
-            let columns = columns.map_err(|reason| RowsError::rejected(name, reason))?;
+            // A wrong encoding is the likelier cause. If some lines can be read, the others are bad rows.
+            let columns = columns.map_err(|reason| {
+                sampled_text(text, name).err().unwrap_or_else(|| RowsError::rejected(name, reason))
+            })?;
             let is_single_line = text.complete && text.sample.trim_ascii().iter().all(|byte| *byte != b'\n');
             let table = columns.iter().find(|column| is_list_of_objects(column));
             if let Some(TextColumn { name: inner, .. }) = table
@@ -327,24 +330,25 @@ fn inspect_text(
     }
 }
 
+fn sampled_text<'a>(text: &'a OpenedText, name: &str) -> Result<&'a str, RowsError> {
+    let lines = text.sampled_lines();
+    std::str::from_utf8(lines).map_err(|error| {
+        let line = lines[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
+        RowsError::file(name, format!("line {line} is not UTF-8; {ENCODING_ADVICE}"))
+    })
+}
+
 fn dialect(
     text: &OpenedText,
     further: &[String],
     form: &CsvFormatOptions,
     name: &str,
 ) -> Result<CsvDialect, RowsError> {
-    let lines = text.sampled_lines();
-    let lines = std::str::from_utf8(lines).map_err(|error| {
-        let line = lines[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-        let reason = format!(
-            "line {line} is neither UTF-8 nor UTF-16; if the file was saved on Windows, try --csv encoding=windows-1252"
-        );
-        RowsError::file(name, reason)
-    })?;
+    let lines = sampled_text(text, name)?;
     if let Some(dialect) = CsvDialect::from_text_lines(lines, name, form) {
         return Ok(dialect);
     }
-    // The cause may be the sheet or the encoding that was chosen.
+    // The cause may be the sheet that was chosen.
     let note = text.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
     CsvDialect::new(lines, further, form).map_err(|reason| {
         RowsError::file(

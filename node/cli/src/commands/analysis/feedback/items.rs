@@ -5,7 +5,6 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::path::Path;
 
 use starling_api::feedback_json::ItemDefaults;
-use starling_engine::text_file;
 use starling_proto::feedback::FeedbackItem;
 
 use super::CliError;
@@ -62,7 +61,7 @@ impl Items {
             )));
         }
 
-        let reader = Box::new(BufReader::new(text_file::utf8(source).map_err(unreadable)?));
+        let reader = Box::new(BufReader::new(starling_tensors::encoding::utf8(source, None)));
         JsonItems::new(reader, file, defaults).map(Self::Json).map_err(unreadable)
     }
 

@@ -52,9 +52,8 @@ impl JsonItems {
             let Some(bytes) = bytes.map_err(|error| unreadable(&self.file, &error.to_string()))? else {
                 return Ok(None);
             };
-            let text = std::str::from_utf8(&bytes).map_err(|_| {
-                unreadable(&self.file, "this is neither UTF-8 nor UTF-16; save the file as UTF-8")
-            })?;
+            let text = std::str::from_utf8(&bytes)
+                .map_err(|_| unreadable(&self.file, "this is not UTF-8; save the file as UTF-8"))?;
             if !text.trim().is_empty() {
                 return Ok(Some(LocatedItem {
                     item: self.defaults.item_of_text(text.trim()).map_err(String::from),
