@@ -70,7 +70,7 @@ impl AttemptLog {
             period,
             event_time: job
                 .and_then(|job| job.event_time)
-                .and_then(|_| Some(run.at.parse::<jiff::Timestamp>().ok()?.into())),
+                .and_then(|_| run.at.parse::<jiff::Timestamp>().ok()?.try_into().ok()),
             node: consensus.node_id().get(),
             first_decision: first_decision(assignment, task.partition, model_id).to_string(),
             capture,

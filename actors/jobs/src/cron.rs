@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use jiff::civil::Date;
-use jiff::{Span, Timestamp, ToSpan, Unit, Zoned};
+use jiff::{Span, Timestamp, ToSpan, Unit, ZonedDateTime};
 
 use super::{IfMissed, Job};
 
@@ -29,9 +29,10 @@ pub(super) fn due(job: &Job, last: Timestamp, now: Timestamp) -> DueRuns {
 /// start of the day, in the job's zone.
 pub(super) fn time_for(job: &Job, text: &str) -> Option<Timestamp> {
     let on_day = |day: Date| {
-        let start = day.to_zoned(job.zone()).ok()?.timestamp();
+        let start = day.to_zoned_datetime(job.zone()).ok()?.timestamp();
         let before = start.checked_sub(1.second()).ok()?;
-        let scheduled = due(job, before, before).next.filter(|at| at.to_zoned(job.zone()).date() == day);
+        let scheduled =
+            due(job, before, before).next.filter(|at| at.to_zoned_datetime(job.zone()).date() == day);
         Some(scheduled.unwrap_or(start))
     };
     let at = match Date::strptime("%Y-%m-%d", text) {
@@ -40,7 +41,7 @@ pub(super) fn time_for(job: &Job, text: &str) -> Option<Timestamp> {
     };
     // Fractions of a second are cut off, because rounding up could lead into the next day.
     let second = Timestamp::from_second(at.as_second()).ok()?;
-    (1970..=9998).contains(&at.to_zoned(job.zone()).year()).then_some(second)
+    (1970..=9998).contains(&at.to_zoned_datetime(job.zone()).year()).then_some(second)
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -64,7 +65,7 @@ const PLACEHOLDERS: [(&str, &str); 6] = [
 ];
 
 /// Fills the time of the run into the placeholders of an address.
-pub(super) fn expand_placeholders(address: &str, at: &Zoned) -> String {
+pub(super) fn expand_placeholders(address: &str, at: &ZonedDateTime) -> String {
     let yesterday = at.checked_sub(1.day()).unwrap_or_else(|_| at.clone());
     PLACEHOLDERS.iter().filter(|(placeholder, _)| address.contains(placeholder)).fold(
         address.to_owned(),
@@ -110,9 +111,13 @@ pub(super) fn check_placeholders(address: &str) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::schedule::{check, parse};
+    use super::super::schedule::{Schedule, parse};
     use super::super::tests::job;
     use super::*;
+
+    fn problem(expression: &str) -> Option<String> {
+        Schedule { expression, zone: None }.check(at("2027-01-04T12:00:00Z")).err()
+    }
 
     fn at(text: &str) -> Timestamp {
         text.parse().unwrap()
@@ -198,7 +203,8 @@ mod tests {
 
     #[test]
     fn the_time_of_a_run_stands_in_its_addresses() {
-        let night = at("2026-03-01T02:00:00Z").to_zoned(jiff::tz::TimeZone::get("Europe/Berlin").unwrap());
+        let night =
+            at("2026-03-01T02:00:00Z").to_zoned_datetime(jiff::tz::TimeZone::get("Europe/Berlin").unwrap());
         assert_eq!(
             expand_placeholders("s3://lake/{date}/{hour}/*.parquet", &night),
             "s3://lake/2026-03-01/03/*.parquet"
@@ -226,10 +232,32 @@ mod tests {
     fn what_cron_does_not_know_is_refused_with_an_example() {
         let refused = parse("every night").unwrap_err();
         assert!(refused.starts_with("is 'every night' and must be a cron expression, such as `0 3 * * *`: "));
-        assert_eq!(check("0 0 30 2 *").unwrap_err(), "is '0 0 30 2 *', which matches no date");
+        assert_eq!(problem("0 0 30 2 *").unwrap(), "is '0 0 30 2 *', which matches no date");
         for schedule in ["@daily", "*/5 * * * MON-FRI", "0 0 29 2 *"] {
-            assert_eq!(check(schedule), Ok(()));
+            assert_eq!(problem(schedule), None);
         }
+    }
+
+    #[test]
+    fn a_schedule_that_misleads_is_refused_with_advice() {
+        for (schedule, advice) in [
+            ("0 0 3 * * * 2026", "correct its year"),
+            ("0 3 */2 * MON", "such as 1-31/2"),
+            ("0 3 5 * */2", "as in +MON"),
+            ("0 0 3 ? * 2", "such as MON"),
+            ("0 0 3 ? * 2-6 *", "such as MON"),
+            ("0 3 * JANFEB *", "must be a cron expression"),
+            ("0 3 * FRI *", "must be a cron expression"),
+            ("0 3 * * SUN6", "must be a cron expression"),
+        ] {
+            assert!(problem(schedule).unwrap().contains(advice), "{schedule}");
+        }
+        for schedule in ["0 10 1-7 * MON", "0 0 3 * * ?", "0 0 3 * * 2", "0 3 */2 * *", "0 0 3 * * * 2030"] {
+            assert_eq!(problem(schedule), None);
+        }
+        let friday = at("2027-02-26T12:00:00Z");
+        let (_, next) = Schedule { expression: "0 3 L,LW * *", zone: None }.last_and_next(friday);
+        assert_eq!(next, Some(at("2027-02-28T03:00:00Z")));
     }
 
     #[test]
@@ -241,9 +269,13 @@ mod tests {
             ("0 3 * * MON-SUN", "2027-01-05T03:00:00Z"),
             ("0 3 */1 * FRI", "2027-01-08T03:00:00Z"),
             ("0 3 20 * */1", "2027-01-20T03:00:00Z"),
+            ("0 3 L,LW 2 *", "2027-02-26T03:00:00Z"),
+            ("0 0 3 ? * MON#2", "2027-01-11T03:00:00Z"),
+            ("0 3 */2 * +MON", "2027-01-11T03:00:00Z"),
+            ("0 3 1-31/2 * MON", "2027-01-05T03:00:00Z"),
             ("@monthly", "2027-02-01T00:00:00Z"),
         ] {
-            assert_eq!(check(schedule), Ok(()));
+            assert_eq!(problem(schedule), None);
             assert_eq!(next(schedule), Some(at(expected)), "{schedule}");
         }
     }

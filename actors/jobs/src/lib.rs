@@ -306,8 +306,8 @@ impl Job {
         cron::expand_placeholders(text, &moved.unwrap_or(at))
     }
 
-    fn local_time(&self, run: &run::Run) -> jiff::Zoned {
-        run.at.parse::<jiff::Timestamp>().unwrap_or_default().to_zoned(self.zone())
+    fn local_time(&self, run: &run::Run) -> jiff::ZonedDateTime {
+        run.at.parse::<jiff::Timestamp>().unwrap_or_default().to_zoned_datetime(self.zone())
     }
 
     /// Warns of braces such as `{date-1}`. They stay as they are, because they may be part of a name.
@@ -432,7 +432,7 @@ impl Job {
         }
 
         // Topic names may contain placeholders, so they are checked with an arbitrary time filled in.
-        let at = jiff::Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC);
+        let at = jiff::Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC);
         let to = cron::expand_placeholders(&self.to, &at);
 
         for from in self.from.all() {
@@ -627,8 +627,8 @@ impl Kind for Job {
             })?;
         }
 
-        if let Some(schedule) = &self.schedule {
-            schedule::check(schedule).map_err(|problem| invalid("schedule", problem))?;
+        if let Some(schedule) = self.cron() {
+            schedule.check(jiff::Timestamp::now()).map_err(|problem| invalid("schedule", problem))?;
             if self.write.is_none() {
                 let problem = "is required for a job with a schedule: append, replace or fail";
                 return Err(invalid("write", problem.to_owned()));

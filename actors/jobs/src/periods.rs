@@ -101,7 +101,7 @@ pub(super) fn without_run<'a>(
         let period = period_of(job, &run);
         // The search goes back in time, and continues one second before `at`. A truncated period lasts at least an
         // hour, so in that case it can continue before the start of this hour.
-        let minutes = if period == run.at { 0 } else { at.to_zoned(job.zone()).minute() };
+        let minutes = if period == run.at { 0 } else { at.to_zoned_datetime(job.zone()).minute() };
         let step_back = SignedDuration::from_secs(60 * i64::from(minutes) + 1);
         let Ok(earlier) = at.checked_sub(step_back) else { break };
         until = earlier;

@@ -378,7 +378,7 @@ pub fn id_after(last: Option<&str>, mut at: Timestamp) -> String {
 pub(super) fn time_of(id: &str) -> Option<Timestamp> {
     jiff::civil::DateTime::strptime("%Y%m%dT%H%M%SZ", id)
         .ok()?
-        .to_zoned(jiff::tz::TimeZone::UTC)
+        .to_zoned_datetime(jiff::tz::TimeZone::UTC)
         .ok()
         .map(|at| at.timestamp())
 }

@@ -1,16 +1,15 @@
 //! The cron schedule of a job or an automation, and the record of how far it has been followed. Nothing here reads the
 //! clock: callers pass in the time.
 
-use std::str::FromStr;
-
 use croner::Cron;
-use jiff::civil::DateTime;
-use jiff::tz::{AmbiguousOffset, TimeZone};
-use jiff::{SignedDuration, Timestamp, ToSpan, Zoned};
+use croner::parser::{CronParser, FixedTimeRule};
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use starling_domain::Resource;
 use starling_domain::resources::DetailUpdate;
 use starling_resources::FieldError;
+use starling_resources::signals::{ObjectRef, Reading};
 use starling_timing::time_zone;
 
 use super::run::{delete_detail, set_detail};
@@ -21,9 +20,6 @@ const CLOCK_AHEAD_MAX: SignedDuration = SignedDuration::from_mins(10);
 /// If a clock is set back by at most this, the last scheduled time does not run again. Debian's cron has the same limit.
 const CLOCK_STEP_MAX: SignedDuration = SignedDuration::from_hours(3);
 const HOURS_PER_DAY: usize = 24;
-const MONTHS: [&str; 12] =
-    ["JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"];
-const WEEKDAYS: [&str; 7] = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
 /// Arguments for a search in a schedule: whether the time at which the search starts may itself be the result.
 const INCLUSIVE: bool = true;
 const EXCLUSIVE: bool = false;
@@ -56,7 +52,29 @@ impl Schedule<'_> {
     /// Returns the last scheduled time up to `now`, and the next one.
     pub fn last_and_next(self, now: Timestamp) -> (Option<Timestamp>, Option<Timestamp>) {
         let Ok(cron) = parse(self.expression) else { return (None, None) };
-        last_and_next(&cron, &now.to_zoned(zone_or_utc(self.zone)))
+        let now = now.to_zoned_datetime(zone_or_utc(self.zone));
+        let latest = cron.find_previous_occurrence(&now, INCLUSIVE).ok();
+        let next = cron.find_next_occurrence(&now, EXCLUSIVE).ok();
+        (latest.map(|at| at.timestamp()), next.map(|at| at.timestamp()))
+    }
+
+    /// Checks a new schedule, which must have one meaning and a run after `now`. The caller puts the field's name in
+    /// front of the error text.
+    pub fn check(self, now: Timestamp) -> Result<(), String> {
+        parse(self.expression)?;
+        let problem = match self.last_and_next(now) {
+            (None, None) => Some("matches no date"),
+            (Some(_), None) => Some("has no run after now; correct its year"),
+            _ => ambiguity(self.expression),
+        };
+        problem.map_or(Ok(()), |problem| Err(format!("is '{}', which {problem}", self.expression)))
+    }
+
+    /// Reports a stored schedule that would now be refused.
+    pub fn finding(self, resource: &Resource, now: Timestamp) -> Option<Reading> {
+        let problem = self.check(now).err()?;
+        let effect = if self.last_and_next(now).1.is_some() { "It still runs" } else { "It does not run" };
+        Some(Reading::fact(ObjectRef::from(&resource.key), format!("its schedule {problem}. {effect}")))
     }
 
     /// Returns `None` if the schedule is new or has changed, or the stored time is implausible. It then starts from now.
@@ -99,108 +117,44 @@ pub fn check_zone(field: &str, name: &str) -> Result<(), FieldError> {
 }
 
 /// Parses a schedule. The caller puts the field's name in front of the error text.
+///
+/// When daylight saving time begins or ends, an hourly schedule still runs in each hour that passes. Any other runs
+/// once for each of its times: if clocks show the time twice, at the first one; if they skip it, at the change.
 pub(super) fn parse(schedule: &str) -> Result<Cron, String> {
-    Cron::from_str(&normalize(schedule)).map_err(|error| {
+    // croner reads `SUN` at the end of a range as 7, unless it also begins the range.
+    let expression =
+        fields(schedule).join(" ").to_uppercase().replace("00-SUN", "SUN-SUN").replace("0-SUN", "SUN-SUN");
+    let parse = |rule| CronParser::builder().fixed_time_rule(rule).build().parse(&expression);
+    let parsed = match parse(FixedTimeRule::default()) {
+        Ok(cron) if cron.pattern.hours.values().len() < HOURS_PER_DAY => parse(FixedTimeRule::All),
+        parsed => parsed,
+    };
+    parsed.map_err(|error| {
         format!("is '{schedule}' and must be a cron expression, such as `0 3 * * *`: {error}")
     })
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Field {
-    DayOfMonth,
-    Month,
-    DayOfWeek,
-    Other,
+/// croner takes `*/1` for a restriction. Either day field could then match, so every day would.
+fn fields(schedule: &str) -> Vec<&str> {
+    schedule.split_whitespace().map(|field| if field == "*/1" { "*" } else { field }).collect()
 }
 
-/// Splits a schedule into its fields, in upper case. A nickname such as `@monthly` has none.
-fn fields(schedule: &str) -> Vec<(Field, String)> {
-    let texts = Vec::from_iter(schedule.split_whitespace().map(str::to_uppercase));
-    let time_fields = match texts.len() {
-        5 => 2,
-        6 | 7 => 3,
-        _ => return Vec::new(),
+/// Advises on a schedule whose days differ among schedulers.
+fn ambiguity(schedule: &str) -> Option<&'static str> {
+    let fields = fields(schedule);
+    let ([_, _, day, _, weekday] | [_, _, _, day, _, weekday] | [_, _, _, day, _, weekday, _]) = fields[..]
+    else {
+        return None;
     };
-
-    let mut kinds = vec![Field::Other; time_fields];
-    kinds.extend([Field::DayOfMonth, Field::Month, Field::DayOfWeek, Field::Other]);
-    kinds.into_iter().zip(texts).collect()
-}
-
-/// Rewrites the spellings for which croner finds more days than cron does.
-fn normalize(schedule: &str) -> String {
-    let texts =
-        Vec::from_iter(fields(schedule).into_iter().map(|(field, text)| normalize_field(field, text)));
-    if texts.is_empty() { schedule.to_owned() } else { texts.join(" ") }
-}
-
-fn normalize_field(field: Field, text: String) -> String {
-    match field {
-        // croner takes `*/1` for a restriction. Either day field may then match, so every day would.
-        Field::DayOfMonth | Field::DayOfWeek if text == "*/1" => "*".to_owned(),
-        Field::DayOfWeek => Vec::from_iter(text.split(',').map(normalize_weekday_range)).join(","),
-        _ => text,
+    let are_both_set = ![day, weekday].iter().any(|field| matches!(*field, "*" | "?"));
+    if are_both_set && (day.starts_with('*') || weekday.starts_with('*')) && !weekday.starts_with('+') {
+        return Some(
+            "sets both fields for the day, one with a step; for either day, write the step as a range such as 1-31/2, and for both, put + before the weekday, as in +MON",
+        );
     }
-}
-
-/// croner reads `SUN` at the end of a range as 7, which would make `SUN-SUN` the whole week.
-fn normalize_weekday_range(range: &str) -> String {
-    match range.split_once("-SUN") {
-        Some((start, rest)) if matches!(start.trim_start_matches('+'), "SUN" | "0" | "00") => {
-            format!("{start}-0{rest}")
-        }
-        _ => range.to_owned(),
-    }
-}
-
-/// Finds the name of a month or a weekday in another field. croner would read `FRI` among the months as May.
-fn misplaced_name(schedule: &str) -> Option<&'static str> {
-    fields(schedule).into_iter().find_map(|(field, text)| {
-        let months: &[&str] = if field == Field::Month { &[] } else { &MONTHS };
-        let weekdays: &[&str] = if field == Field::DayOfWeek { &[] } else { &WEEKDAYS };
-        months.iter().chain(weekdays).copied().find(|name| text.contains(*name))
-    })
-}
-
-/// Checks a new schedule, which must also have at least one date.
-pub fn check(schedule: &str) -> Result<(), String> {
-    let cron = parse(schedule)?;
-    if let Some(name) = misplaced_name(schedule) {
-        let order = "minute, hour, day of the month, month and day of the week";
-        return Err(format!("is '{schedule}', which has {name} in the wrong field; the order is {order}"));
-    }
-
-    let next = cron.find_next_occurrence(&Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC), INCLUSIVE);
-    next.map(drop).map_err(|_| format!("is '{schedule}', which matches no date"))
-}
-
-/// Returns the last scheduled time up to now, and the next one. When daylight saving time begins or ends, an
-/// hourly schedule still runs in each hour that passes. Any other schedule runs once for each of its times:
-/// if clocks show the time twice, at the first one; if they skip it, at the moment of the change.
-fn last_and_next(cron: &Cron, now: &Zoned) -> (Option<Timestamp>, Option<Timestamp>) {
-    let runs_every_hour = cron.pattern.hours.values().len() == HOURS_PER_DAY;
-    if runs_every_hour {
-        let latest = cron.find_previous_occurrence(now, INCLUSIVE).ok();
-        let next = cron.find_next_occurrence(now, EXCLUSIVE).ok();
-        return (latest.map(|at| at.timestamp()), next.map(|at| at.timestamp()));
-    }
-    let zone = now.time_zone();
-    // The added nanosecond includes a change that happens exactly at `at`.
-    let last_clock_change = |at: Timestamp| Some(zone.preceding(at + 1.nanosecond()).next()?.timestamp());
-    let to_timestamp = |local_time: Zoned| {
-        let local_time = zone.to_ambiguous_zoned(local_time.datetime());
-        let is_skipped = matches!(local_time.offset(), AmbiguousOffset::Gap { .. });
-        let at = local_time.compatible().ok()?.timestamp();
-        if is_skipped { last_clock_change(at) } else { Some(at) }
-    };
-    // Just after the clocks were set back, local times repeat. Search from the latest local time that has been reached,
-    // so that the repeated times are not scheduled again.
-    let before_change =
-        last_clock_change(now.timestamp()).map(|at| (at - 1.second()).to_zoned(zone.clone()).datetime());
-    let local_time = DateTime::max(now.datetime(), before_change.unwrap_or_else(|| now.datetime()));
-    // The search treats local time as UTC, which has no clock changes. `to_timestamp` converts its results back.
-    let Ok(local_time) = local_time.to_zoned(TimeZone::UTC) else { return (None, None) };
-    let latest = cron.find_previous_occurrence(&local_time, INCLUSIVE).ok().and_then(to_timestamp);
-    let next = cron.find_next_occurrence(&local_time, EXCLUSIVE).ok().and_then(to_timestamp);
-    (latest, next)
+    let mut days = weekday.split(',').filter_map(|entry| entry.split(['#', '/']).next());
+    let is_quartz = fields.len() > 5 && fields.contains(&"?");
+    (is_quartz && days.any(|day| day.contains(|it: char| it.is_ascii_digit()))).then_some(
+        "numbers a weekday, and Quartz counts from Sunday as 1 but cron from 0; use a name, such as MON",
+    )
 }

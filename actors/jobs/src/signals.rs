@@ -36,6 +36,7 @@ impl Monitored for Job {
         ("jobRetrying", retrying_jobs),
         ("jobNeedsMap", jobs_without_map),
         ("jobHasBadRows", jobs_with_bad_rows),
+        ("invalidSchedule", invalid_schedules),
     ];
 }
 
@@ -118,6 +119,13 @@ fn jobs_with_bad_rows(cluster: &ClusterView<'_>) -> Vec<Reading> {
         })
     };
     all_of::<Job>(cluster.state).filter_map(would_fail).collect()
+}
+
+fn invalid_schedules(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let invalid = |it: &Arc<Resource>| {
+        spec_of::<Job>(it).filter(|job| !job.is_stream())?.cron()?.finding(it, cluster.now)
+    };
+    all_of::<Job>(cluster.state).filter_map(invalid).collect()
 }
 
 fn missing_dates(cluster: &ClusterView<'_>) -> Vec<Reading> {

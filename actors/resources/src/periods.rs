@@ -148,7 +148,7 @@ impl PeriodLength {
             Calendar::Month => day.first_of_month(),
             Calendar::Day | Calendar::Unspecified => day,
         };
-        Some(first.to_zoned(zone.clone()).ok()?.timestamp().as_microsecond())
+        Some(first.to_zoned_datetime(zone.clone()).ok()?.timestamp().as_microsecond())
     }
 }
 

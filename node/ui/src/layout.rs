@@ -78,7 +78,7 @@ fn top(view: &PageContext) -> Markup {
 }
 
 fn bottom(view: &PageContext) -> Markup {
-    let as_of = view.now.to_zoned(view.zone.clone()).strftime("%H:%M:%S").to_string();
+    let as_of = view.now.to_zoned_datetime(view.zone.clone()).strftime("%H:%M:%S").to_string();
     html! {
         footer {
             span {

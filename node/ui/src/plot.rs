@@ -275,7 +275,7 @@ impl Plot<'_> {
         };
         let time = |part: i64| {
             let at = self.from.saturating_add(SignedDuration::from_millis(total_ms / parts * part));
-            at.unwrap_or(self.from).to_zoned(view.zone.clone()).strftime(format).to_string()
+            at.unwrap_or(self.from).to_zoned_datetime(view.zone.clone()).strftime(format).to_string()
         };
         (0..=parts).map(time).collect()
     }

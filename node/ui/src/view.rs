@@ -123,8 +123,8 @@ impl PageContext {
 
     /// The formats are for today, for this year and for others.
     fn time_in(&self, at: Timestamp, [today, this_year, other]: [&str; 3]) -> Markup {
-        let then = at.to_zoned(self.zone.clone());
-        let now = self.now.to_zoned(self.zone.clone());
+        let then = at.to_zoned_datetime(self.zone.clone());
+        let now = self.now.to_zoned_datetime(self.zone.clone());
         let format = match (then.date() == now.date(), then.year() == now.year()) {
             (true, _) => today,
             (false, true) => this_year,

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
@@ -294,7 +294,7 @@ impl FeatureColumn {
             return None;
         }
         let time = self.event_timestamps.get(row).and_then(|time| time.parse::<jiff::Timestamp>().ok());
-        let updated = time.filter(|time| time.as_second() > 0).map(SystemTime::from);
+        let updated = time.filter(|time| time.as_second() > 0).and_then(|time| time.try_into().ok());
         let text = text_of(self.values.get(row)?).filter(|text| text[..] != *NULL_TIMESTAMP)?;
         Some(StoredValue { text, updated })
     }

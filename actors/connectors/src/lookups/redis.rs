@@ -261,6 +261,6 @@ pub(super) fn timestamp(text: &[u8]) -> Option<SystemTime> {
         Ok(seconds) => {
             (0.0..SECONDS_MAX).contains(&seconds).then(|| UNIX_EPOCH + Duration::from_secs_f64(seconds))
         }
-        Err(_) => text.parse::<jiff::Timestamp>().ok().map(SystemTime::from),
+        Err(_) => text.parse::<jiff::Timestamp>().ok().and_then(|time| time.try_into().ok()),
     }
 }

@@ -238,8 +238,8 @@ impl Trigger {
         let field = if self.mlflow.is_some() { "when.mlflow" } else { "when.source" };
         self.source().map_or(Ok(()), |source| check_source(field, &source))?;
         self.alert.as_ref().map_or(Ok(()), |alert| check_name("when.alert", alert))?;
-        if let Some(expression) = &self.schedule {
-            schedule::check(expression).map_err(|problem| invalid("when.schedule", problem))?;
+        if let Some(schedule) = self.cron() {
+            schedule.check(jiff::Timestamp::now()).map_err(|problem| invalid("when.schedule", problem))?;
         }
 
         if let Some(zone) = &self.time_zone {

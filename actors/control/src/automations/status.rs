@@ -6,6 +6,7 @@ use starling_domain::resources::StatusUpdate;
 use starling_jobs::run::format_time;
 use starling_monitoring::alerts::Alert;
 use starling_resources::controller::status_update;
+use starling_resources::document::spec_of;
 use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 use starling_resources::{Kind, all_of};
 
@@ -16,6 +17,12 @@ use super::{Automation, Template};
 
 impl Monitored for Automation {
     const SIGNALS: &'static [(Signal, Probe)] = &[(Signal::AutomationFailing, failing_automations)];
+    const FINDINGS: &'static [(&'static str, Probe)] = &[("invalidSchedule", invalid_schedules)];
+}
+
+fn invalid_schedules(cluster: &ClusterView<'_>) -> Vec<Reading> {
+    let automations = all_of::<Automation>(cluster.state);
+    automations.filter_map(|it| spec_of::<Automation>(it)?.when.cron()?.finding(it, cluster.now)).collect()
 }
 
 fn failing_automations(cluster: &ClusterView<'_>) -> Vec<Reading> {

@@ -119,7 +119,7 @@ fn moment(view: &PageContext, name: &str) -> Result<Option<Timestamp>, Status> {
     if text.is_empty() {
         return Ok(None);
     }
-    let in_zone = |time: DateTime| time.to_zoned(view.zone.clone()).map(|time| time.timestamp());
+    let in_zone = |time: DateTime| time.to_zoned_datetime(view.zone.clone()).map(|time| time.timestamp());
     let read = text.parse::<Timestamp>().or_else(|_| text.parse::<DateTime>().and_then(in_zone));
     read.map(Some).map_err(|_| {
         Status::invalid_argument(format!("{name}: is '{text}' and must be a time such as 2026-12-22T14:10"))
@@ -297,7 +297,7 @@ pub(super) fn show(log: &Result<LogData, Status>, has_all_nodes: bool, view: &Pa
 fn form(view: &PageContext) -> Markup {
     let local = |name: &str| {
         let at = moment(view, name).ok().flatten()?;
-        Some(at.to_zoned(view.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S").to_string())
+        Some(at.to_zoned_datetime(view.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S").to_string())
     };
     html! {
         form {

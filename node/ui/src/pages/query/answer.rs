@@ -87,7 +87,8 @@ fn rows(json: &[u8]) -> Vec<Vec<Value>> {
 /// The moment in a cell. Without a zone, it is in UTC.
 pub(super) fn moment(cell: &Value) -> Option<Timestamp> {
     let text = cell.as_str()?;
-    let in_utc = || text.parse::<DateTime>().ok()?.to_zoned(TimeZone::UTC).ok().map(|at| at.timestamp());
+    let in_utc =
+        || text.parse::<DateTime>().ok()?.to_zoned_datetime(TimeZone::UTC).ok().map(|at| at.timestamp());
     text.parse().ok().or_else(in_utc)
 }
 
