@@ -1,26 +1,30 @@
 //! Reads the file of example inputs for a Python model, by the same rules as `starling run` reads a table.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, RecordBatch};
-use datafusion::arrow::datatypes::DataType;
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::arrow::util::display::array_value_to_string;
 use datafusion::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::RowsError;
 use crate::mapping::UsedColumn;
 use crate::quarantine::{Quarantine, values_of};
 use crate::source::{Selection, Source};
 
-/// Maximum number of rows that are returned. All rows are searched for missing values.
+/// Maximum number of rows that are returned. All rows are searched for missing values and offsets.
 const ROWS_MAX: usize = 256;
+/// Maximum number of offsets that are listed for a column.
+const OFFSETS_MAX: usize = 8;
 
-/// Returns a list with an object for each column: `name`, `type`, `has_gaps`, the number of `rows`, the first `values`, the same values as
-/// they are `written` in a text file, and for Parquet the `dtype` of pandas. A bad row is an error. Blocking, and may
-/// be called from any thread.
+/// Returns a list with an object for each column: `name`, `type`, `has_gaps`, the number of `rows`, the first
+/// `values`, the same values as they are `written` in a text file, the `offsets` of times that are strings, and for
+/// Parquet the `dtype` of pandas. A bad row is an error. Blocking, and may be called from any thread.
 pub fn columns(path: &Path) -> Result<Value, String> {
     let on_own_runtime = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -41,31 +45,76 @@ async fn read(path: &Path) -> Result<Value, RowsError> {
     let mut typed = Vec::new();
     let mut written = Vec::new();
     let mut has_gaps = vec![false; names.len()];
+    let mut offsets = vec![BTreeSet::new(); names.len()];
     let mut count = 0;
     while let Some(batch) = rows.next().await {
         let batch = batch?;
         count += batch.len();
         let kept: RecordBatch = batch.kept()?;
         let fed: RecordBatch = batch.fed()?;
-        for (has_gaps, column) in has_gaps.iter_mut().zip(kept.columns()) {
-            *has_gaps |= column.logical_null_count() > 0;
+        for (index, column) in kept.columns().iter().enumerate() {
+            has_gaps[index] |= column.logical_null_count() > 0;
+            add_offsets(column, &mut offsets[index]);
         }
         for row in 0..batch.len().min(ROWS_MAX - typed.len()) {
             typed.push(values_of(&kept, row));
-            written.push(values_of(&fed, row));
+            written.push(written_values(&fed, row));
         }
     }
 
     let dtypes = declared_dtypes(path).unwrap_or_default();
-    let columns = fields.iter().zip(has_gaps).map(|(field, has_gaps)| {
+    let columns = fields.iter().enumerate().map(|(index, field)| {
         let name = field.name();
-        let [values, written] = [&typed, &written].map(|rows| rows.iter().map(|row| row.get(name)).collect::<Vec<_>>());
+        let dtype = time_dtype(field.data_type()).or_else(|| dtypes.get(name).cloned());
+        let [values, written] =
+            [&typed, &written].map(|rows| rows.iter().map(|row| row.get(name)).collect::<Vec<_>>());
         json!({
-            "name": name, "type": type_name(field.data_type()), "dtype": dtypes.get(name), "has_gaps": has_gaps,
-            "rows": count, "values": values, "written": written,
+            "name": name, "type": type_name(field.data_type()), "dtype": dtype, "has_gaps": has_gaps[index],
+            "rows": count, "values": values, "written": written, "offsets": offsets[index],
         })
     });
     Ok(columns.collect())
+}
+
+/// The values of a row. Decimals and floats that are not finite are strings, because a JSON number would lose them.
+fn written_values(batch: &RecordBatch, row: usize) -> Map<String, Value> {
+    let mut values = values_of(batch, row);
+    for (field, column) in batch.schema_ref().fields().iter().zip(batch.columns()) {
+        let is_null = values.get(field.name()).is_none_or(Value::is_null);
+        let is_lost = field.data_type().is_decimal() || (field.data_type().is_floating() && is_null);
+        if is_lost
+            && column.is_valid(row)
+            && let Ok(text) = array_value_to_string(column, row)
+        {
+            values.insert(field.name().clone(), Value::String(text));
+        }
+    }
+    values
+}
+
+/// Adds the offset of each string that begins with a date, such as `+01:00` or `Z`. It is empty if there is none.
+fn add_offsets(column: &ArrayRef, offsets: &mut BTreeSet<String>) {
+    if type_name(column.data_type()) != "other" || column.data_type().is_nested() {
+        return;
+    }
+    let Ok(texts) = cast(column, &DataType::Utf8) else { return };
+    let times = texts.as_string::<i32>().iter().flatten().filter_map(|text| text.trim().split_at_checked(10));
+    for (date, time) in times {
+        if offsets.len() < OFFSETS_MAX && date.parse::<jiff::civil::Date>().is_ok() {
+            offsets.insert(time.find(['+', '-', 'Z']).map_or("", |start| &time[start..]).to_owned());
+        }
+    }
+}
+
+/// The type of timestamps or durations in a DataFrame, such as `datetime64[us, Europe/Berlin]`.
+fn time_dtype(data_type: &DataType) -> Option<String> {
+    let symbol = |unit: &TimeUnit| unit.to_string().replace('µ', "u");
+    match data_type {
+        DataType::Timestamp(unit, Some(zone)) => Some(format!("datetime64[{}, {zone}]", symbol(unit))),
+        DataType::Timestamp(unit, None) => Some(format!("datetime64[{}]", symbol(unit))),
+        DataType::Duration(unit) => Some(format!("timedelta64[{}]", symbol(unit))),
+        _ => None,
+    }
 }
 
 /// The type of each column in a DataFrame, by its name. `None` unless the file is Parquet, because other samples have
@@ -115,5 +164,48 @@ fn type_name(data_type: &DataType) -> &'static str {
         integer if integer.is_integer() => "integer",
         number if number.is_numeric() => "number",
         _ => "other",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use datafusion::arrow::array::{Decimal128Array, Float64Array, TimestampMicrosecondArray};
+    use datafusion::parquet::arrow::ArrowWriter;
+
+    use super::*;
+
+    #[test]
+    fn a_parquet_sample_keeps_its_zone_and_its_numbers() {
+        let times = TimestampMicrosecondArray::from(vec![0, 1]).with_timezone("Europe/Berlin");
+        let prices = Decimal128Array::from(vec![Some(1_234_567_890_123_456_789_010), None]);
+        let batch = RecordBatch::try_from_iter([
+            ("time", Arc::new(times) as ArrayRef),
+            ("price", Arc::new(prices.with_precision_and_scale(30, 2).unwrap()) as ArrayRef),
+            ("ratio", Arc::new(Float64Array::from(vec![0.5, f64::NEG_INFINITY])) as ArrayRef),
+        ])
+        .unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("sample.parquet");
+        let mut writer = ArrowWriter::try_new(File::create(&path).unwrap(), batch.schema(), None).unwrap();
+        writer.write(&batch).unwrap();
+        writer.close().unwrap();
+
+        let columns = columns(&path).unwrap();
+        assert_eq!(columns[0]["dtype"], "datetime64[us, Europe/Berlin]");
+        assert_eq!(columns[1]["written"], json!(["12345678901234567890.10", null]));
+        assert_eq!(columns[2]["written"], json!([0.5, "-inf"]));
+    }
+
+    #[test]
+    fn the_offsets_of_all_rows_are_listed() {
+        let winter = "2026-01-05 18:00:00+01:00,2026-01-05,north-north-west\n".repeat(ROWS_MAX);
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("sample.csv");
+        std::fs::write(&path, format!("time,day,wind\n{winter}2026-07-05T18:00:00+02:00,,west\n")).unwrap();
+
+        let columns = columns(&path).unwrap();
+        assert_eq!(columns[0]["offsets"], json!(["+01:00", "+02:00"]));
+        assert_eq!(columns[1]["offsets"], json!([""]));
+        assert_eq!(columns[2]["offsets"], json!([]));
     }
 }
