@@ -63,12 +63,15 @@ fn folded(name: &str) -> impl Iterator<Item = char> {
 mod tests {
     use super::*;
 
+    /// `test_sample_names.py` checks the Python runner's copy of the rule with the same cases.
     #[test]
     fn the_nearest_name_matches_unless_another_is_as_near() {
-        let index: NameIndex = ["T", "t", "Monthly Fee", "plan=pro", "plan_pro", "%"].into_iter().collect();
-        let found =
-            ["t", "monthly_fee", "PLAN=PRO", "plan pro", "%", "#", "fee"].map(|name| index.find(name));
-        assert_eq!(found, [Some(1), Some(2), Some(3), None, Some(5), None, None]);
+        let cases: Vec<(Vec<String>, String, Option<String>)> =
+            serde_json::from_str(include_str!("name_cases.json")).unwrap();
+        for (names, wanted, expected) in cases {
+            let index: NameIndex = names.iter().map(String::as_str).collect();
+            assert_eq!(index.find(&wanted).map(|position| &names[position]), expected.as_ref(), "{wanted}");
+        }
     }
 
     #[test]
