@@ -1,8 +1,13 @@
 """A saved model gets each column in the type and at the place that it was trained with, or the push says why not."""
 
+import decimal
+import importlib
 import json
+import os
+import sys
 import unittest
 import warnings
+from unittest import mock
 
 import lightgbm
 import numpy as np
@@ -22,12 +27,29 @@ from sklearn.pipeline import make_pipeline
 from statsmodels.tsa import api as tsa
 from statsmodels.tsa.forecasting.theta import ThetaModel
 
+from node import BINARY, ROOT
+
+sys.path.append(str(ROOT / "clients/python"))
+starling = importlib.import_module("starling_client")
+
 pytestmark = pytest.mark.long
 
 ROWS, MINUTES = rides("integers")
 NUMBERS = ROWS[["zone", "km"]]
 TABLE = ROWS.assign(minutes=MINUTES)
 MONTHS = TABLE[["minutes", "km"]].set_axis(pd.date_range("2020-01-01", periods=len(TABLE), freq="MS"))
+# A float has one value for all of these.
+IDS = [10**18 + number for number in range(12)]
+SHOPS = pd.DataFrame({"shop": IDS * 10})
+SALES = (SHOPS.shop % 100 * 10.0).to_numpy()
+LAST_DIGITS = """
+import pandas as pd
+
+sample = pd.DataFrame({{"shop": pd.array([{first}, None], "Int64")}})
+
+def predict(rows):
+    return (rows["shop"] % 100).to_numpy(float, na_value=-1)
+"""
 
 
 def encoded(*steps, last=None):
@@ -227,6 +249,92 @@ class Inputs(python_wrappers.WrapperTest):
                 filled = texts.fillna("")
                 expected = {"label": model.predict(filled), "probabilities": model.predict_proba(filled)}
                 assert_same(self.predicted(name, texts.to_frame("text")), expected)
+
+
+class Values(python_wrappers.WrapperTest):
+    libraries = ("sklearn", "lightgbm")
+
+    @classmethod
+    def setUpClass(cls):
+        # The client pins the versions of the tests' packages, which the node finds there.
+        cls.enterClassContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
+        super().setUpClass()
+
+    def setUp(self):
+        self.enterContext(warnings.catch_warnings(action="ignore"))
+
+    def outputs(self, name, rows):
+        status, _, text = self.node.post(f"/v1/models/{name}:predict", rows)
+        self.assertEqual(status, 200, text)
+        return [row["output"] for row in json.loads(text)]
+
+    def code(self, name, source):
+        (self.folder / name).mkdir()
+        (self.folder / name / "model.py").write_text(source)
+        return self.folder / name
+
+    def assert_ids_are_exact(self, name, expected):
+        self.assertEqual(json.loads(self.node.ask("GET", f"/v2/models/{name}")[2])["inputs"][0]["datatype"], "INT64")
+        for others in ([], [None], [None, 7]):
+            found = self.outputs(name, [{"shop": shop} for shop in IDS + others])
+            np.testing.assert_allclose(found[: len(IDS)], expected, atol=1e-6)
+
+    def test_encoders_distinguish_large_ids_with_any_sample_and_next_to_a_null(self):
+        with_null = pd.DataFrame({"shop": pd.array([None, *IDS], "Int64")})
+        samples = {
+            "none": None,
+            "csv": lambda file: with_null.assign(row=1).to_csv(file, index=False),
+            "parquet": with_null.to_parquet,
+            "json": lambda file: file.write_text(json.dumps([{"shop": shop} for shop in [None, *IDS]])),
+            "tsv": lambda file: file.write_text("shop\trow\n7\t1\n\t2\n"),
+        }
+        for number, encoder in enumerate(
+            [
+                preprocessing.OneHotEncoder(handle_unknown="ignore"),
+                preprocessing.OrdinalEncoder(handle_unknown="use_encoded_value", unknown_value=-1),
+                preprocessing.TargetEncoder(target_type="continuous"),
+            ]
+        ):
+            model = make_pipeline(compose.make_column_transformer((encoder, ["shop"])), linear_model.Ridge())
+            expected = model.fit(SHOPS, SALES).predict(SHOPS[: len(IDS)])
+            for extension, write in samples.items():
+                with self.subTest(encoder=type(encoder).__name__, sample=extension):
+                    folder = save(model, self.folder / f"ids-{number}-{extension}")
+                    if write:
+                        write(folder / f"sample.{extension}")
+                    self.push(folder.name, folder)
+                    self.assert_ids_are_exact(folder.name, expected)
+                    self.assertNotIn("no request can hold", self.node.details(folder.name))
+                    self.node.run("model", "delete", folder.name)
+
+    def test_large_ids_that_were_learned_as_objects_are_compared_with_the_training(self):
+        cluster = starling.connect(self.node.grpc, binary=BINARY)
+        for name, kind, missing in [("objects", int, np.nan), ("decimals", decimal.Decimal, None)]:
+            with self.subTest(name):
+                rows = pd.DataFrame({"shop": pd.Series([*map(kind, IDS), missing], dtype=object)})
+                model = make_pipeline(preprocessing.OneHotEncoder(handle_unknown="ignore"), linear_model.Ridge())
+                expected = model.fit(rows, np.arange(len(rows))).predict(rows)
+                self.assertIn("equal to the training predictions", cluster.push(name, model, sample=rows).engine)
+                self.assert_ids_are_exact(name, expected[:-1])
+                np.testing.assert_allclose(cluster.predict(name, rows).output, expected)
+
+    def test_a_booster_with_large_integers_and_nulls_in_its_sample_is_compiled(self):
+        rows = pd.DataFrame({"shop": pd.array([None, *range(10**18, 10**18 + 10**11, 10**9)], "Int64")})
+        booster = lightgbm.LGBMRegressor(n_estimators=3, n_jobs=1, verbose=-1).fit(rows, np.arange(len(rows)))
+        self.push("booster", save(booster, self.folder / "booster", rows.assign(row=1)))
+        self.assertIn("native engine (equal to", " ".join(self.node.run("describe", "model", "booster").split()))
+        found = self.outputs("booster", [{"shop": int(shop)} for shop in rows.shop[1:]])
+        np.testing.assert_allclose(found, booster.predict(rows[1:]))
+
+    def test_a_model_py_refuses_large_ids_until_its_sample_has_one(self):
+        self.push("small", self.code("small", LAST_DIGITS.format(first=7)))
+        self.assertEqual(self.outputs("small", [{"shop": 107}, {"shop": None}]), [7, -1])
+        status, _, text = self.node.post("/v1/models/small:predict", {"shop": IDS[1]})
+        self.assertEqual(status, 400)
+        self.assertRegex(text, "input 'shop' got an integer beyond 2.53 .* push again with such a value in the sample")
+
+        self.push("large", self.code("large", LAST_DIGITS.format(first=IDS[0])))
+        self.assert_ids_are_exact("large", range(len(IDS)))
 
 
 if __name__ == "__main__":

@@ -46,6 +46,11 @@ class Version:
         with open(VERSION_FILE, "rb") as file:
             return cls(**json.load(file))
 
+    @property
+    def inputs(self) -> list[dict[str, Any]]:
+        """The registered inputs; empty for a new push, and behind another part of a chain."""
+        return list(self.registered["inputs"]) if self.registered else []
+
     def require_level(self, level: int, subject: str) -> None:
         """Refuses a push that some nodes would fail to load. `subject` completes "cannot serve"."""
         if self.lowest_level < level:

@@ -1,5 +1,6 @@
 """A stored version loads although a push of its files is refused, and reports when its predictions have changed."""
 
+import decimal
 import unittest
 
 import lightgbm
@@ -60,6 +61,22 @@ class StoredInputs(RunnerTest):
         stored = self.stored(model, dict.fromkeys(renamed, "FP64"), {"sample.csv": renamed.head()})
         np.testing.assert_array_equal(stored.predict(renamed)["output"], model.predict(TABLE))
         self.assertRegex(str(stored.description["faults"]), "by position, .*age, income; it has 'years', 'salary'")
+
+    def test_large_ids_in_an_input_of_floats_are_a_fault(self):
+        ids = [10**18 + 1, 2 * 10**18 + 1]
+        code = (
+            f"import pandas\nsample = pandas.DataFrame({{'shop': pandas.array({[*ids, None]}, 'Int64')}})\n"
+            "def predict(rows):\n    return (rows.shop // 10**18).to_numpy(float, na_value=0)\n"
+        )
+        inputs = [{"name": "shop", "data_type": "FP64", "optional": False}]
+        versions = [self.load({"model.py": code}, version={"registered": {"inputs": inputs, "outputs": []}})]
+        for kind in (int, decimal.Decimal):
+            table = pd.DataFrame({"shop": list(map(kind, ids))})
+            model = make_pipeline(OneHotEncoder(), Ridge(0)).fit(table, [1, 2])
+            versions.append(self.stored(model, {"shop": "FP64"}))
+        for stored in versions:
+            np.testing.assert_allclose(stored.predict({"shop": ids})["output"], [1, 2])
+            self.assertIn("'shop' is FP64, which rounds", stored.faults)
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ import contextlib
 import datetime
 import decimal
 import enum
+import math
 import numbers
 from collections.abc import Iterable
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 import numpy
 
 from ..serving.json_values import is_missing
+from ..serving.large_integers import is_large
 
 
 def is_plain(category: Any) -> bool:
@@ -25,7 +27,7 @@ def request_values(category: Any) -> list[Any]:
     if is_plain(category):
         return [category]
     if isinstance(category, (decimal.Decimal, numbers.Real)):
-        return [float(category)]
+        return [math.floor(category) if is_large(category) else float(category)]
     if isinstance(category, bytes):
         with contextlib.suppress(UnicodeDecodeError):
             return [category.decode()]

@@ -10,6 +10,7 @@ import numpy
 
 from ..errors import NotServable
 from ..loaded import Loaded, Version
+from ..serving.large_integers import exact_type, is_large
 from .categories import all_request_values, translated, translation
 
 # Most columns that a message names.
@@ -77,6 +78,10 @@ class Feature:
         if not self.is_text or self.categories is None:
             return []
         return [*all_request_values(self.categories), self.missing_word]
+
+    def integer_type(self, label: Any) -> str | None:
+        """The nullable type of pandas for its column, if its categories are integers that a float would round."""
+        return None if self.categories is None else exact_type(label, self.categories)
 
     @property
     def has_times(self) -> bool:
@@ -170,7 +175,14 @@ def preparation(features: dict[Any, Feature], flags: list[Any]) -> Callable[[Any
     learned = {label: translation(one.categories) for label, one in features.items() if one.categories is not None}
     learned = {label: by_value for label, by_value in learned.items() if by_value}
 
+    exact = [label for label, feature in features.items() if feature.integer_type(label)]
+    for label in learned.keys() - exact:
+        learned[label] = {float(value) if is_large(value) else value: one for value, one in learned[label].items()}
+
     def prepare(rows: Any) -> Any:
+        for label in filter(rows.__contains__, exact):
+            # scikit-learn makes floats of `Int64` if a value is missing.
+            rows[label] = rows[label].astype(object).where(rows[label].notna(), numpy.nan)
         for label in flags:
             if rows[label].dtype == object:
                 rows[label] = rows[label].astype(float)
@@ -224,7 +236,8 @@ def made_up_rows(features: Sequence[Feature]) -> Any:
         if not known:
             return ["a", "b"] if feature.is_text or feature.is_dropped and feature.is_text is None else numbers
         is_plain_number = not feature.is_categorical and not isinstance(known[0], str)
-        return pandas.Series([known[0], known[-1]], dtype=float if is_plain_number else None)
+        dtype = feature.integer_type(feature.name) or ("float64" if is_plain_number else None)
+        return pandas.Series([known[0], known[-1]], dtype=dtype)
 
     return pandas.DataFrame(
         {feature.name: values(feature, numbers[:, place]) for place, feature in enumerate(features)}

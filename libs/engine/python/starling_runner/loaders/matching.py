@@ -111,11 +111,17 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         names = {spec["name"] for spec in version.registered["inputs"] if spec["optional"]}
         optional = {label for label in sample if str(label) in names}
 
+    has_listed_types = bool(samples.listed_types())
+    # The first rows of a sample may have none of the large integers that the model has learned.
+    exact = {label: numpy.dtype(kind.lower()) for label, one in by_label.items() if (kind := one.integer_type(label))}
     columns = [
         replace(
             one,
             missing=by_label[one.label].missing if one.label in match.features else one.missing,
             optional=one.label in optional,
+            stored=exact.get(one.label, one.stored) if str(one.stored) == "float64" else one.stored,
+            # Only a sample of the Python client states that its integers were nullable.
+            dtype=None if one.kind == "number" and not has_listed_types else one.dtype,
         )
         for one in Table.of(sample).columns
     ]
@@ -125,6 +131,8 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         correction = correction or "a missing value now has the form that it had in training"
     if any(translation(one.categories) for one in by_label.values() if one.categories is not None):
         correction = correction or "its categories now reach it as the objects that it has learned"
+    if exact:
+        correction = correction or "its large integers are no longer rounded if another row has a missing value"
     if absent_as and optional.isdisjoint(absent_as):
         correction = correction or "a key that a row leaves out is no longer a null"
     loaded = replace(

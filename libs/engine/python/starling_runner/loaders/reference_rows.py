@@ -16,6 +16,7 @@ from ..loaded import Loaded
 from ..serving import arrays
 from ..serving.columns import Column, Table
 from ..serving.json_values import is_missing
+from ..serving.large_integers import is_large
 from ..serving.wire import MISSING_TEXT
 from .categories import request_values
 from .features import Feature, listed
@@ -70,6 +71,9 @@ def checked(
     columns = [one for one in loaded.form.columns if one.label in features and is_encoded(features[one.label], one)]
     varied = {column.label: pairs_of(features[column.label], column) for column in columns}
     unreachable = [label for label, pairs in varied.items() if len(pairs) < len(features[label].categories)]
+    for label in (label for label in varied if features[label].integer_type(label)):
+        # No tensor holds a missing value together with large integers.
+        varied[label] = [pair for pair in varied[label] if pair[1] is not None]
     varied = {label: pairs for label, pairs in varied.items() if pairs}
     comparison, end = Comparison(loaded, library, arrange, features), time.monotonic() + SECONDS_MAX
     count = min(max(map(len, varied.values()), default=0), ROWS_MAX)
@@ -135,6 +139,7 @@ def tensor_of(column: Column, values: Sequence[Any]) -> Any:
     floats = numpy.array([numpy.nan if one is None else one for one in values], float)
     with numpy.errstate(invalid="ignore"):
         is_held = column.stored.kind == "f" or (floats.astype(column.stored) == floats).all()
+    is_held = is_held or None not in values and any(map(is_large, values))
     return numpy.array([numpy.nan if one is None else one for one in values], column.stored) if is_held else floats
 
 

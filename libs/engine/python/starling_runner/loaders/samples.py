@@ -9,6 +9,7 @@ from typing import Any
 import numpy
 
 from ..errors import NotServable
+from ..serving.large_integers import exact_type
 
 # The node has read the sample as `starling run` reads a table, and has written its columns here.
 CONVERTED_FILE = "../sample-columns.json"
@@ -41,7 +42,9 @@ def read(is_text: IsText) -> Any:
     if name == "sample.csv":
         labels = names_of_pandas(labels)
     named = enumerate(zip(labels, columns, strict=True))
-    return pandas.DataFrame({label: values_of(column, is_text(label, place)) for place, (label, column) in named})
+    return pandas.DataFrame(
+        {label: values_of(label, column, is_text(label, place)) for place, (label, column) in named}
+    )
 
 
 def row_count() -> int | None:
@@ -111,7 +114,7 @@ def names_of_pandas(labels: list[str]) -> list[str]:
     return names if len(names) == len(labels) else labels
 
 
-def values_of(column: dict[str, Any], is_text: bool | None) -> Any:
+def values_of(label: str, column: dict[str, Any], is_text: bool | None) -> Any:
     import pandas
 
     kind, values = column["type"], column["values"]
@@ -123,6 +126,10 @@ def values_of(column: dict[str, Any], is_text: bool | None) -> Any:
         return pandas.Series([numpy.nan if value is None else str(value) for value in column["written"]], dtype=object)
     if kind == "integer" and not column["has_gaps"]:
         return pandas.Series(values)
+    # The reader keeps integers beyond INT64 as text.
+    numbers = [int(one) if is_text is False and isinstance(one, str) and one.isdecimal() else one for one in values]
+    if exact := exact_type(label, numbers):
+        return pandas.Series(numbers, dtype=exact)
     if kind in ("integer", "number") or all(value is None for value in values):
         return pandas.Series(values, dtype="float64")
     cells = pandas.Series([numpy.nan if value is None else value for value in values])
@@ -149,7 +156,7 @@ def with_texts(sample: Any, is_text: IsText) -> Any:
         values = sample[label]
         if is_text(str(label), place) and values.dtype.kind in "if" and (values.dropna() % 1 == 0).all():
             # A gap has made floats of the other values.
-            sample[label] = values.map(lambda number: str(int(number)), na_action="ignore").astype(object)
+            sample[label] = values.astype(object).map(lambda one: str(int(one)), na_action="ignore").astype(object)
     return sample
 
 
@@ -179,7 +186,18 @@ def read_with_pandas() -> Any:
         # MLflow's scoring server takes a table under one of these keys.
         rows = rows.get("dataframe_split", rows.get("dataframe_records", rows))
     if isinstance(rows, dict) and {"columns", "data"} <= rows.keys() <= {"columns", "data", "index"}:
-        return pandas.DataFrame(rows["data"], columns=rows["columns"])
+        return frame_of(rows["data"], rows["columns"])
     if isinstance(rows, dict) and not any(isinstance(value, (list, dict)) for value in rows.values()):
         rows = [rows]
-    return pandas.DataFrame(rows)
+    return frame_of(rows)
+
+
+def frame_of(rows: Any, columns: Any = None) -> Any:
+    """pandas would make floats of integers with missing values."""
+    import pandas
+
+    frame = pandas.DataFrame(rows, columns=columns)
+    for label, cells in pandas.DataFrame(rows, columns=columns, dtype=object).items():
+        if cells.hasnans and (exact := exact_type(label, cells)):
+            frame[label] = cells.astype(exact)
+    return frame

@@ -17,6 +17,8 @@ from .. import versions
 from ..errors import MODEL, Misfit
 from ..loaded import Version
 from ..serving import answers, json_values
+from ..serving.large_integers import is_large
+from ..serving.wire import MISSING_TEXT
 
 # The node has read the table as it reads a sample, unless it was built without tables.
 CONVERTED_FILE = "../sample-predictions.json"
@@ -178,16 +180,25 @@ def outputs_for_sample(runs: Any) -> dict[str, list[Any]]:
 
 
 def request_for(runs: Any, sample: Any) -> Any:
-    """Integers and booleans with gaps travel as floats. `Runs.as_request` would fill those gaps."""
-    tensors, specs, floats = runs.form.parts(sample), list(runs.inputs), []
+    """Integers and booleans with gaps travel as floats, or packed. `Runs.as_request` would fill those gaps."""
+    tensors, specs, floats, packed = runs.form.parts(sample), list(runs.inputs), [], {}
     for place, column in enumerate(getattr(runs.form, "columns", ())):
         is_whole = column.kind == "number" and not column.depth and column.stored.kind in "biu"
-        if is_whole and column.label in sample and sample[column.label].hasnans:
-            tensors[specs[place]["name"]] = sample[column.label].to_numpy(float, na_value=math.nan)
+        if not is_whole or column.label not in sample or not sample[column.label].hasnans:
+            continue
+        name = specs[place]["name"]
+        if any(map(is_large, sample[column.label])):
+            cells = zip(tensors[name], sample[column.label].isna(), strict=True)
+            tensors[name] = runs.tensors.of_objects(
+                [MISSING_TEXT if is_null else one.tobytes() for one, is_null in cells]
+            )
+            packed[str(place)], specs[place] = specs[place]["datatype"], {**specs[place], "datatype": "BYTES"}
+        else:
+            tensors[name] = sample[column.label].to_numpy(float, na_value=math.nan)
             specs[place] = {**specs[place], "datatype": "FP64"}
             floats.append(place)
     absent = [place for place, name in enumerate(tensors) if name in runs.form.optional and not len(tensors[name])]
-    return runs.read(runs.place(specs, tensors), {"absent": absent, "floats": floats})[1]
+    return runs.read(runs.place(specs, tensors), {"absent": absent, "floats": floats, "packed": packed})[1]
 
 
 def columns_of(

@@ -116,7 +116,7 @@ class Trial:
     def find_type(self, label: Any) -> bool:
         """Gives the column its type, and returns whether that is certain."""
         groups = self.values(label)
-        dtype = self.sample[label].dtype if self.sample[label].dtype.kind in "iu" else float
+        dtype = int if self.sample[label].dtype.kind in "iu" else float
         texts_move = any(self.moves(label, values) for values in groups)
         numbers_move = any(self.moves(label, numbers_of(values, dtype)) for values in groups)
         is_text, is_certain = texts_move, True
@@ -181,5 +181,8 @@ def texts_of(values: Sequence[Any]) -> list[str]:
 
 
 def numbers_of(texts: Sequence[str], dtype: Any = float) -> Any:
-    numbers = pandas.to_numeric(pandas.Series(texts, dtype=object), errors="coerce").dropna().to_numpy(float)
+    numbers = pandas.to_numeric(pandas.Series(texts, dtype=object), errors="coerce").dropna().to_numpy()
+    if dtype is int and numbers.dtype.kind in "iu":
+        return numbers
+    numbers = numbers.astype(float)
     return numbers.astype(dtype) if (abs(numbers) < 2**53).all() and (numbers % 1 == 0).all() else numbers

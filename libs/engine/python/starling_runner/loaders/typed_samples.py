@@ -11,6 +11,7 @@ import pandas
 
 from ..errors import NotServable
 from ..loaded import Loaded
+from ..serving.large_integers import is_large
 from .samples import parse_times
 from .trials import answer_of, are_equal
 
@@ -79,4 +80,5 @@ def column_of(cells: list[Any], described: dict[str, Any]) -> Any:
         return pandas.to_timedelta(pandas.Series(cells, dtype=object)).astype(dtype)
     # Only the values of a categorical column can have such gaps.
     has_no_room = isinstance(dtype, numpy.dtype) and dtype.kind in "biu" and None in cells
-    return pandas.Series(cells, dtype=(object if dtype.kind == "b" else float) if has_no_room else dtype)
+    with_room = object if dtype.kind == "b" or any(map(is_large, cells)) else float
+    return pandas.Series(cells, dtype=with_room if has_no_room else dtype)

@@ -16,6 +16,7 @@ import pandas
 from ..errors import NotServable, WrongInput
 from . import arrays
 from .json_values import is_missing
+from .large_integers import LARGE, exact_type, is_large
 from .packed import Unpacked
 from .wire import MISSING_TEXT
 
@@ -42,6 +43,8 @@ class Column:
     # Number of axes of each cell: 1 for lists, 2 for lists of lists.
     depth: int = 0
     has_open_lengths: bool = False
+    # Whether it takes floats for large integers, because a stored version has such a sample and an FP64 input.
+    may_round: bool = False
 
     @property
     def keeps_none(self) -> bool:
@@ -60,8 +63,9 @@ class Column:
         if isinstance(dtype, numpy.dtype) and dtype.kind != "O":
             return cls(label, "number", dtype)
         if dtype.kind in "biuf":
-            stored = "f8" if dtype.kind in "iu" and values.hasnans else dtype.numpy_dtype
-            return cls(label, "number", numpy.dtype(stored), dtype)
+            if dtype.kind in "iu" and values.hasnans and not exact_type(label, values):
+                return cls(label, "number", numpy.dtype("f8"), dtype, may_round=any(map(is_large, values)))
+            return cls(label, "number", numpy.dtype(dtype.numpy_dtype), dtype)
         if not isinstance(dtype, numpy.dtype) and pandas.api.types.is_string_dtype(dtype):
             return cls(label, "text", dtype=dtype)
         return cls.of_objects(label, values.tolist())
@@ -79,7 +83,7 @@ class Column:
             return cls(label, "json", missing=None)
         found = pandas.api.types.infer_dtype(given)
         if found in NUMBERS_IN_OBJECTS:
-            return cls(label, "number", numpy.dtype(NUMBERS_IN_OBJECTS[found]))
+            return cls(label, "number", numpy.dtype((exact_type(label, given) or NUMBERS_IN_OBJECTS[found]).lower()))
         return cls(label, KINDS_OF_OBJECTS.get(found, "text"), missing=missing)
 
     def to_tensor(self, values: Any) -> Any:
@@ -123,6 +127,12 @@ class Column:
 
     def numbers(self, values: Any) -> Any:
         if self.dtype is not None:
+            is_widened = self.dtype.kind in "iu" and values.dtype.kind == "f"
+            if is_widened and not self.may_round and (abs(values) >= LARGE).any():
+                advice = "push again with such a value in the sample" if self.stored.kind == "f" else "send integers"
+                raise WrongInput(
+                    f"input '{self.label}' got an integer beyond 2^53 as a float, which rounds it; {advice}"
+                )
             # A nullable type holds gaps. With fractions, the column has floats, as it would after `read_csv`.
             is_exact = self.dtype.kind == "f" or (numpy.nan_to_num(values) % 1 == 0).all()
             return pandas.array(values).astype(self.dtype) if is_exact else values
