@@ -28,7 +28,7 @@ def aligned(values: Any, predictions: Any) -> list[Any]:
     values = frames.plain(values)
     if not isinstance(values, list) or len(values) != len(index):
         raise InvalidRequest(f"there must be a value for each of the {len(index)} predictions")
-    return values
+    return [float(value) if isinstance(value, frames.Digits) else value for value in values]
 
 
 def check_row_numbers(value_index: Any, predictions: Any) -> None:

@@ -191,7 +191,7 @@ class Cluster:
             for label, values in rows.items():
                 if frames.library_of(values) == "polars":
                     arrow_data.refuse_nan(values, f"'{label}'")
-            predictions = self._predict(path, dict(rows), None)
+            predictions = frames.joined([self._predict(path, dict(rows), None)])
             predictions.attrs[NUMBERED_ROWS] = len(predictions)
             return predictions
         has_index = hasattr(rows, "iloc")
@@ -202,7 +202,7 @@ class Cluster:
         index = rows.index if hasattr(rows, "iloc") else pandas.RangeIndex(count)
         spans = (range(start, min(start + ROWS_MAX, count)) for start in range(0, count, ROWS_MAX))
         parts = [self._predict(path, frames.taken(rows, span), index[span.start : span.stop], count) for span in spans]
-        predictions = pandas.concat(parts) if parts else pandas.DataFrame(index=index)
+        predictions = frames.joined(parts) if parts else pandas.DataFrame(index=index)
         if not has_index:
             predictions.attrs[NUMBERED_ROWS] = count
         return predictions
@@ -247,7 +247,12 @@ class Cluster:
         table = pyarrow.parquet.read_table(io.BytesIO(answer))
         while any(pyarrow.types.is_struct(field.type) for field in table.schema):
             table = table.flatten()
-        return table.to_pandas()
+        nullable = {
+            name: "UInt64" if column.type == pyarrow.uint64() else "Int64"
+            for name, column in zip(table.column_names, table.columns, strict=True)
+            if pyarrow.types.is_integer(column.type) and column.null_count
+        }
+        return table.to_pandas(integer_object_nulls=True).astype(nullable)
 
     def quality(self, name: str, *versions: str, as_frame: bool = False, **options: Any) -> Any:
         """The report of `starling quality`, as its JSON. Keywords are its flags.

@@ -12,6 +12,10 @@ from .errors import InvalidRequest, explained
 SEED = 0
 
 
+class Digits(str):
+    """A decimal number that a float would round. A node reads such a string as a number."""
+
+
 def library_of(value: Any) -> str:
     return type(value).__module__.partition(".")[0]
 
@@ -60,7 +64,10 @@ def plain(value: Any) -> Any:
     if hasattr(value, "isoformat"):
         return value.isoformat()
     if isinstance(value, decimal.Decimal):
-        return plain(float(value))
+        if value.is_finite() and value == int(value):
+            return int(value)
+        is_rounded = value.is_finite() and decimal.Decimal(str(float(value))) != value
+        return Digits(value) if is_rounded else plain(float(value))
     if hasattr(value, "tolist") or hasattr(value, "toarray"):
         return plain(value.tolist() if hasattr(value, "tolist") else value.toarray())
     if isinstance(value, (int, str)):
@@ -137,7 +144,8 @@ def with_objects_like(sample: Any, function: Any) -> Any:
     import pandas
 
     readers = {decimal.Decimal: lambda cell: decimal.Decimal(str(cell)), datetime.time: datetime.time.fromisoformat}
-    kinds = {label: set(map(type, column.dropna())) for label, column in sample.items() if column.dtype == object}
+    columns = {label: without_arrow_parameters(column) for label, column in sample.items()}
+    kinds = {label: set(map(type, column.dropna())) for label, column in columns.items() if column.dtype == object}
     held = {label: (kind, read) for kind, read in readers.items() for label in kinds if kinds[label] == {kind}}
 
     def objects(cells: Any, kind: Any, read: Any) -> Any:
@@ -147,6 +155,15 @@ def with_objects_like(sample: Any, function: Any) -> Any:
         return function(rows.assign(**{label: objects(rows[label], *how) for label, how in held.items()}))
 
     return restoring if held else function
+
+
+def without_arrow_parameters(column: Any) -> Any:
+    """A column of Arrow's decimals, lists or dictionaries becomes one of objects. pandas cannot read their types' names."""
+    import pandas
+
+    if not hasattr(column.dtype, "pyarrow_dtype") or {"(", "<"}.isdisjoint(column.dtype.name):
+        return column
+    return pandas.Series([None if cell is pandas.NA else cell for cell in column], dtype=object)
 
 
 def as_records_like(sample: list[dict[Any, Any]]) -> Any:
@@ -209,11 +226,11 @@ def dtypes(frame: Any) -> dict[str, Any]:
         held = next((name for name, kind in objects.items() if kinds == {kind}), None)
         return {"dtype": "object", "holds": held, "has_none": any(cell is None for cell in column)}
 
-    return {str(label): of(column) for label, column in frame.items()}
+    return {str(label): of(without_arrow_parameters(column)) for label, column in frame.items()}
 
 
 def as_frame(answered: list[dict[str, Any]], classes: dict[str, list[Any]]) -> Any:
-    """An output with classes becomes a column for each, as in `starling run`."""
+    """An output with classes becomes a column for each, as in `starling run`. All columns hold objects."""
     import pandas
 
     columns: dict[str, list[Any]] = {}
@@ -224,4 +241,24 @@ def as_frame(answered: list[dict[str, Any]], classes: dict[str, list[Any]]) -> A
         for place, one in enumerate(classes.get(name, ())):
             spelled = str(one).lower() if isinstance(one, bool) else one
             columns[f"{name}_{spelled}"] = [row and row[place] for row in values]
-    return pandas.DataFrame(columns)
+    return pandas.DataFrame(columns, dtype=object)
+
+
+def joined(parts: Sequence[Any]) -> Any:
+    """Joins the results of `as_frame`, and infers the type of each column from all of its rows."""
+    import pandas
+
+    def typed(cells: Any) -> Any:
+        given = cells.dropna().tolist()
+        if len(given) < len(cells) and set(map(type, given)) == {int}:
+            # Integers that fit neither type stay objects.
+            fitting = (
+                name
+                for name, low in (("Int64", -(2**63)), ("UInt64", 0))
+                if low <= min(given) <= max(given) < low + 2**64
+            )
+            return cells.astype(next(fitting, "object")).array
+        return cells.tolist()
+
+    frame = pandas.concat(parts)
+    return pandas.DataFrame({name: typed(cells) for name, cells in frame.items()}, frame.index)

@@ -2,6 +2,7 @@
 its own predictions for them."""
 
 import contextlib
+import decimal
 import dis
 import functools
 import importlib.metadata
@@ -263,7 +264,7 @@ def plain_result(value: Any) -> Any:
         value = value.tolist()
     if isinstance(value, (list, tuple)):
         return [plain_result(one) for one in value]
-    if not json_values.is_object(value):
+    if not json_values.is_object(value) and not isinstance(value, decimal.Decimal):
         with contextlib.suppress(TypeError):
             return frames.plain(value)
     return json_values.plain(value)

@@ -1,5 +1,6 @@
 """Rows keep their values in JSON, and labels are matched with the right predictions. pandas is the oracle."""
 
+import decimal
 import json
 
 import numpy as np
@@ -62,3 +63,38 @@ def test_labels_of_a_test_split_are_matched_with_row_numbers_only_by_position():
 def test_too_few_labels_or_an_unrelated_or_ambiguous_index_are_refused(labels):
     with pytest.raises(InvalidRequest, match="each of the 2 predictions|does not match"):
         alignment.aligned(labels, pd.DataFrame({"starling_row": [0, 1]}, ["a", "b"]))
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("19.90", 19.9),
+        ("1000000000000000001.00", 10**18 + 1),
+        ("0.12345678901234567891", "0.12345678901234567891"),
+        ("NaN", None),
+    ],
+)
+def test_a_decimal_keeps_its_digits(text, expected):
+    assert repr(sent(pd.DataFrame({"a": [decimal.Decimal(text)]})).a[0]) == repr(expected)
+
+
+def test_a_label_that_is_a_long_decimal_stays_a_number():
+    assert alignment.aligned([decimal.Decimal(1) / 3], pd.DataFrame(index=[0])) == [1 / 3]
+
+
+@pytest.mark.parametrize(
+    ("values", "dtype"),
+    [
+        ([1, 2, 3], "int64"),
+        ([1, 2, None], "Int64"),
+        ([2**64 - 1, 1, 2], "uint64"),
+        ([None, 1, 2**64 - 1], "UInt64"),
+        ([1, 0.5, None], "float64"),
+        ([True, False, None], "object"),
+    ],
+)
+def test_the_type_of_a_result_does_not_depend_on_how_the_rows_are_split(values, dtype):
+    for size in (1, 2, 3):
+        parts = [[{"a": value} for value in values[start : start + size]] for start in range(0, 3, size)]
+        found = frames.joined([frames.as_frame(part, {}) for part in parts]).a
+        pd.testing.assert_series_equal(found, pd.Series(values, found.index, dtype, "a"), check_exact=True)

@@ -554,6 +554,41 @@ class Client(unittest.TestCase):
         self.assertRaises(starling.Unavailable, own.predict, "sums", np.ones((2, 2)))
 
 
+class Values(unittest.TestCase):
+    def test_integers_with_missing_values_are_exact_in_predictions_and_queries(self):
+        node.serve("ids", "v1", sum_of("x0"))
+        node.apply("Model", "ids", {"capture": {"audit": "required"}, "passThrough": ["user", "visits"]})
+        count = 1003
+        # The client sends the last three rows in a second request, in which no user is known.
+        rows = pd.DataFrame(
+            {
+                "x0": np.arange(float(count)),
+                "user": pd.array([*range(10**18, 10**18 + 1000), None, None, None], "Int64"),
+                "visits": pd.array([None, *range(1, count)], "Int64"),
+            }
+        )
+        eventually("the fields pass", lambda: node.post("/v1/models/ids:predict", {"x0": -1, "user": 1})[0] == 200)
+        pd.testing.assert_frame_equal(cluster.predict("ids", rows)[["user", "visits"]], rows[["user", "visits"]])
+        logged = cluster.query("SELECT kept.user, kept.visits FROM ids WHERE inputs.x0 >= 0 ORDER BY inputs.x0")
+        pd.testing.assert_frame_equal(logged.set_axis(["user", "visits"], axis=1), rows[["user", "visits"]])
+
+    @pytest.mark.long
+    def test_a_function_gets_decimals_and_lists_of_an_arrow_dtype(self):
+        columns = {
+            "price": pa.array([decimal.Decimal("19.90"), None, decimal.Decimal(120)], pa.decimal128(10, 2)),
+            "account": pa.array([10**18 + 1, 10**18 + 2, None], pa.decimal128(38, 0)),
+            "tags": pa.array([["a"], ["b"], ["c"]]),
+        }
+        rows = pa.table(columns).to_pandas(types_mapper=pd.ArrowDtype)
+
+        def describe(rows):
+            number = lambda cell: None if pd.isna(cell) else cell.quantize(decimal.Decimal("0.01"))
+            return [f"{number(row.price)} {number(row.account)} {row.tags[0]}" for row in rows.itertuples()]
+
+        cluster.push("decimals", describe, sample=rows)
+        self.assertEqual(cluster.predict("decimals", rows).output.tolist(), describe(rows))
+
+
 class Readme(unittest.TestCase):
     def test_the_example_predicts_and_sends_its_labels(self):
         (example,) = re.findall(r"```python\n(.*?)```", (CLIENT / "README.md").read_text(), re.DOTALL)
