@@ -9,8 +9,11 @@ import sys
 import unittest
 
 import category_encoders
+import cloudpickle
 import numpy as np
 import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 import xgboost
 from feature_engine.encoding import MeanEncoder, RareLabelEncoder
@@ -33,6 +36,7 @@ from sklearn.preprocessing import (
     RobustScaler,
     StandardScaler,
 )
+from sklearn.tree import DecisionTreeRegressor
 from training_cases import HAS_GAP, SINGLE, TARGET, WIDE, TrainingTest
 
 from node import BINARY, ROOT
@@ -276,6 +280,110 @@ class TrainingTypes(TrainingTest):
         self.assertRegex(refusal, "may predict wrongly, because it does not have .* --engine python")
         self.pushed(folder, "--engine", "python")
         self.assert_close(self.predicted(folder.name, SINGLE), {"output": booster.inplace_predict(SINGLE)})
+
+
+class SampleTypes(TrainingTest):
+    def hourly(self, zone, start, days=20):
+        """Saves a pipeline that predicts the local hour. Returns its folder and its training rows."""
+        rows = pd.DataFrame({"time": pd.date_range(start, periods=24 * days, freq="h", tz=zone)})
+        hours = FunctionTransformer(lambda rows: rows["time"].dt.hour.to_frame())
+        return self.pickled(make_pipeline(hours, DecisionTreeRegressor()).fit(rows, rows["time"].dt.hour)), rows
+
+    def pickled(self, model):
+        folder = self.folder / f"m{next(self.numbers)}"
+        folder.mkdir()
+        (folder / "model.pkl").write_bytes(cloudpickle.dumps(model))
+        return folder
+
+    def assert_local_hours(self, folder, zone):
+        times = pd.Series(pd.date_range("2026-01-10 18:00", periods=4, freq="91D", tz=zone))
+        for sent in (times, times.dt.tz_convert("UTC"), times.dt.tz_localize(None)):
+            self.assertEqual(self.predicted(folder.name, sent.to_frame("time"))["output"], times.dt.hour.tolist())
+
+    def test_a_parquet_sample_keeps_its_zone_in_each_season(self):
+        for zone, start in itertools.product(["Europe/Berlin", "Australia/Sydney"], ["2026-01-05", "2026-07-05"]):
+            with self.subTest(zone=zone, start=start):
+                folder, rows = self.hourly(zone, start)
+                rows.to_parquet(folder / "sample.parquet")
+                self.pushed(folder)
+                self.assert_local_hours(folder, zone)
+
+    def test_a_text_sample_whose_offsets_leave_the_zone_open_is_refused_until_it_is_parquet(self):
+        for zone, start, days in [
+            ("Europe/Berlin", "2026-01-05", 2),
+            ("Australia/Sydney", "2026-01-05", 2),
+            ("America/New_York", "2026-03-07", 3),
+            # Only the rows after the first 256 show that this is not UTC.
+            ("Europe/London", "2026-01-05", 200),
+        ]:
+            with self.subTest(zone):
+                folder, rows = self.hourly(zone, start, days)
+                rows.to_csv(csv := self.folder / "rows.csv", index=False)
+                refusal = self.node.attempt("model", "push", folder.name, folder, "--sample", csv).stderr
+                self.assertRegex(" ".join(refusal.split()), "offsets in 'time' .* `--sample rows.parquet`")
+                rows.to_parquet(parquet := self.folder / "rows.parquet")
+                self.pushed(folder, "--sample", parquet)
+                self.assert_local_hours(folder, zone)
+
+    def test_a_text_sample_may_have_the_offset_of_a_zone_without_summer_time(self):
+        for zone in ("UTC", "Asia/Kolkata", "Asia/Tokyo"):
+            with self.subTest(zone):
+                folder, rows = self.hourly(zone, "2026-01-05")
+                unread = rows["time"].dt.tz_convert("Europe/Berlin")
+                rows.assign(unread=unread).to_csv(folder / "sample.csv", index=False)
+                self.pushed(folder)
+                self.assert_local_hours(folder, zone)
+
+    def test_a_model_that_parses_its_times_takes_any_offsets(self):
+        rows = pd.DataFrame({"time": ["2026-01-05 18:00:00+01:00", "2026-07-05 19:00:00+02:00"]})
+        hours = FunctionTransformer(lambda rows: rows["time"].str[11:13].astype(int).to_frame())
+        folder = self.pickled(make_pipeline(hours, DecisionTreeRegressor()).fit(rows, [18, 19]))
+        rows.to_csv(folder / "sample.csv", index=False)
+        self.pushed(folder)
+        self.assertEqual(self.predicted(folder.name, rows)["output"], [18, 19])
+
+    def test_every_type_of_parquet_reaches_the_model_as_in_training(self):
+        noon, day = datetime.datetime(2026, 7, 5, 12, 0, 1), datetime.date(2026, 7, 5)
+        numbers = [pa.int8(), pa.uint16(), pa.int32(), pa.int64(), pa.uint64(), pa.float16(), pa.float32()]
+        zones = [None, "UTC", "+05:30", "America/Sao_Paulo"]
+        times = [pa.timestamp(unit, zone) for unit in ("ms", "us", "ns") for zone in zones]
+        # The values of each column, and the number that the model makes of them.
+        cases = [
+            *((pa.array([3, None]).cast(kind), lambda cells: cells) for kind in numbers),
+            *((pa.array([noon, None], kind), lambda cells: cells.dt.hour + cells.dt.second / 60) for kind in times),
+            (pa.array([noon, noon], pa.timestamp("us")), lambda cells: cells.astype("int64") // 10**12 / 1000),
+            (pa.array([noon.replace(year=9999), None]), lambda cells: cells.dt.year / 1000),
+            (pa.array([day, None]), lambda cells: pd.to_datetime(cells).dt.day),
+            (pa.array([noon.time(), noon.time()]), lambda cells: cells.astype(str).str[:2]),
+            (pa.array([datetime.timedelta(seconds=-1.5), None]), lambda cells: cells.dt.total_seconds()),
+            (pa.array([np.inf, -np.inf]), lambda cells: cells.clip(-2, 2)),
+            (pa.array([decimal.Decimal("19.90"), None]), lambda cells: cells),
+            (pa.array([10**18 + 1, 10**18 + 2], pa.decimal128(38, 0)), lambda cells: cells % 10),
+            (pa.array([True, None]), lambda cells: cells),
+            (pa.array(["007", None]), lambda cells: cells.str.len()),
+            (pa.array(["a", "bc"]).dictionary_encode(), lambda cells: cells.str.len()),
+            (pa.array([b"\xff\0", b"a"]), lambda cells: cells.map(len)),
+            (pa.array([[1.5, 2], [3, 4]]), lambda cells: cells.map(sum)),
+            (pa.array([{"a": 1}, {"a": 2}]), lambda cells: cells.map(lambda cell: cell["a"])),
+        ]
+        reads = {f"c{index}": read for index, (_, read) in enumerate(cases)}
+        pq.write_table(pa.table([cells for cells, _ in cases], list(reads)), sample := self.folder / "all.parquet")
+
+        def as_numbers(rows):
+            return np.column_stack([read(rows[name]).astype(float).fillna(-1) for name, read in reads.items()])
+
+        rows = pd.read_parquet(sample)
+        model = make_pipeline(FunctionTransformer(as_numbers)).fit(rows)
+        pq.write_table(pa.table({"prediction": model.transform(rows).tolist()}), file := self.folder / "got.parquet")
+        said = self.pushed(self.pickled(model), "--sample", sample, "--sample-predictions", file)
+        self.assertIn("equal to the training predictions on 2 rows", said)
+
+    def test_training_predictions_may_be_infinite(self):
+        rows = pd.DataFrame({"share": [0.0, 0.5]})
+        folder = self.pickled(FunctionTransformer(lambda rows: np.log(rows["share"])).fit(rows))
+        rows.to_parquet(folder / "sample.parquet")
+        pd.DataFrame({"prediction": np.log(rows.share)}).to_parquet(folder / "sample-predictions.parquet")
+        self.assertIn("equal to the training predictions on 2 rows", self.pushed(folder))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
 """A stored version loads although a push of its files is refused, and reports when its predictions have changed."""
 
 import decimal
+import json
 import unittest
 
+import cloudpickle
 import lightgbm
 import numpy as np
 import pandas as pd
@@ -11,9 +13,10 @@ import xgboost
 from fake_node import RunnerTest
 from feature_engine.encoding import RareLabelEncoder
 from feature_engine.imputation import CategoricalImputer
+from sklearn.impute import SimpleImputer
 from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
-from sklearn.preprocessing import Normalizer, OneHotEncoder, StandardScaler
+from sklearn.preprocessing import FunctionTransformer, Normalizer, OneHotEncoder, StandardScaler
 
 pytestmark = pytest.mark.long
 
@@ -77,6 +80,22 @@ class StoredInputs(RunnerTest):
         for stored in versions:
             np.testing.assert_allclose(stored.predict({"shop": ids})["output"], [1, 2])
             self.assertIn("'shop' is FP64, which rounds", stored.faults)
+
+    def test_offsets_that_leave_the_zone_open_are_a_fault(self):
+        rows = pd.DataFrame({"time": pd.date_range("2026-01-05", periods=2, freq="h", tz="Europe/Berlin")})
+        model = cloudpickle.dumps(FunctionTransformer(lambda rows: rows["time"].dt.hour).fit(rows))
+        stored = self.stored(model, {"time": "BYTES"}, {"sample.csv": rows})
+        self.assertEqual(stored.predict({"time": ["2026-01-10T17:00:00Z"]})["output"].tolist(), [18])
+        self.assertRegex(stored.faults, "offsets in 'time' .* `--sample rows.parquet`")
+
+    def test_a_model_that_refuses_the_infinities_of_its_sample_still_loads(self):
+        model = make_pipeline(SimpleImputer(), Ridge()).fit(TABLE, TARGET)
+        column = {"type": "number", "dtype": "float64", "has_gaps": False, "rows": 2}
+        columns = [{**column, "name": name, "values": [1.5, None], "written": [1.5, "inf"]} for name in TABLE]
+        converted = json.dumps({"file": "sample.parquet", "columns": columns[::-1]})
+        inputs = dict.fromkeys(["income", "age"], "FP64")
+        stored = self.stored(model, inputs, {"../sample-columns.json": converted})
+        np.testing.assert_allclose(stored.predict(TABLE)["output"], model.predict(TABLE))
 
 
 if __name__ == "__main__":

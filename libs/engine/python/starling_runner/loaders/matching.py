@@ -133,6 +133,9 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         correction = correction or "its categories now reach it as the objects that it has learned"
     if exact:
         correction = correction or "its large integers are no longer rounded if another row has a missing value"
+    dtypes = {column.get("dtype") or "" for column in samples.converted_columns()}
+    if any(dtype.startswith(("datetime64", "timedelta64")) for dtype in dtypes - {"datetime64[ns]"}):
+        correction = correction or "its times now have the zone and the unit of its sample"
     if absent_as and optional.isdisjoint(absent_as):
         correction = correction or "a key that a row leaves out is no longer a null"
     loaded = replace(

@@ -13,6 +13,7 @@ from ..serving.large_integers import exact_type
 
 # The node has read the sample as `starling run` reads a table, and has written its columns here.
 CONVERTED_FILE = "../sample-columns.json"
+INFINITY = re.compile(r"(?i)[-+]?inf(inity)?")
 
 # Says by the name and place of a column whether the model takes it as text; None if the model does not say.
 IsText = Callable[[str, int], bool | None]
@@ -47,13 +48,21 @@ def read(is_text: IsText) -> Any:
     )
 
 
+def converted_columns() -> list[dict[str, Any]]:
+    """The columns as sample.rs describes them; empty unless the node has read the sample."""
+    if not os.path.exists(CONVERTED_FILE):
+        return []
+    with open(CONVERTED_FILE, "rb") as file:
+        converted = json.load(file)
+    return (
+        converted.get("columns", []) if converted["file"] == "sample.csv" or not os.path.exists("sample.json") else []
+    )
+
+
 def row_count() -> int | None:
     """Also counts the rows that `read` leaves out. None if there is no sample."""
-    if os.path.exists(CONVERTED_FILE):
-        with open(CONVERTED_FILE, "rb") as file:
-            converted = json.load(file)
-        if converted.get("columns") and (converted["file"] == "sample.csv" or not os.path.exists("sample.json")):
-            return int(converted["columns"][0]["rows"])
+    if columns := converted_columns():
+        return int(columns[0]["rows"])
     sample = read_with_pandas()
     return None if sample is None else len(sample)
 
@@ -88,19 +97,14 @@ def is_typed_array(rows: Any) -> bool:
 
 def declared_types() -> dict[str, str]:
     """The type of each column in pandas, by its name. Empty unless the sample is a Parquet file, or lists them."""
-    if listed := listed_types():
-        kept = re.compile(r"(?i)(u?int|float)\d+|bool(ean)?")
-        return {name: one["dtype"] if kept.fullmatch(one["dtype"]) else "object" for name, one in listed.items()}
-    if not os.path.exists(CONVERTED_FILE) or os.path.exists("sample.json"):
-        return {}
-    with open(CONVERTED_FILE, "rb") as file:
-        columns = json.load(file).get("columns", ())
     # pandas reads plain integers with gaps as floats.
-    return {
+    types = {name: one["dtype"] for name, one in listed_types().items()} or {
         column["name"]: "float64" if column["has_gaps"] and "int" in column["dtype"] else column["dtype"]
-        for column in columns
+        for column in converted_columns()
         if column.get("dtype")
     }
+    kept = re.compile(r"(?i)(u?int|float)\d+|bool(ean)?")
+    return {name: dtype if kept.fullmatch(dtype) else "object" for name, dtype in types.items()}
 
 
 def names_of_pandas(labels: list[str]) -> list[str]:
@@ -117,7 +121,12 @@ def names_of_pandas(labels: list[str]) -> list[str]:
 def values_of(label: str, column: dict[str, Any], is_text: bool | None) -> Any:
     import pandas
 
-    kind, values = column["type"], column["values"]
+    from .typed_samples import column_of
+
+    kind, values, dtype = column["type"], column["values"], column.get("dtype") or ""
+    if dtype.startswith(("datetime64", "timedelta64")):
+        # pandas 1 has only nanoseconds.
+        return column_of(values, {"dtype": re.sub(r"\[\w+", "[ns", dtype) if pandas.__version__[0] == "1" else dtype})
     if kind == "datetime":
         return parse_times(values)
     if kind == "hexadecimal":
@@ -131,7 +140,9 @@ def values_of(label: str, column: dict[str, Any], is_text: bool | None) -> Any:
     if exact := exact_type(label, numbers):
         return pandas.Series(numbers, dtype=exact)
     if kind in ("integer", "number") or all(value is None for value in values):
-        return pandas.Series(values, dtype="float64")
+        # JSON has no number for an infinity.
+        cells = zip(values, column["written"], strict=True)
+        return pandas.Series([text if INFINITY.fullmatch(str(text)) else one for one, text in cells], dtype="float64")
     cells = pandas.Series([numpy.nan if value is None else value for value in values])
     if is_text is False and kind != "boolean":
         # The reader keeps digits with leading zeros as text.

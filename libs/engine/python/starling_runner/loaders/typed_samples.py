@@ -12,7 +12,6 @@ import pandas
 from ..errors import NotServable
 from ..loaded import Loaded
 from ..serving.large_integers import is_large
-from .samples import parse_times
 from .trials import answer_of, are_equal
 
 # Most rows that are tried alone, with and without their categories.
@@ -73,9 +72,7 @@ def column_of(cells: list[Any], described: dict[str, Any]) -> Any:
         return pandas.Series(values, dtype=object if name == "object" else None)
     dtype = pandas.api.types.pandas_dtype(name)
     if dtype.kind == "M":
-        zone = getattr(dtype, "tz", None)
-        times = parse_times(cells, utc=zone is not None)
-        return (times if zone is None else times.dt.tz_convert(zone)).astype(dtype)
+        return pandas.Series([cell and pandas.Timestamp(cell) for cell in cells], dtype=dtype)
     if dtype.kind == "m":
         return pandas.to_timedelta(pandas.Series(cells, dtype=object)).astype(dtype)
     # Only the values of a categorical column can have such gaps.

@@ -1,6 +1,7 @@
 """The ways to call a model file, the best one first. The file decides the order of its features and their categories,
 and the sample supplies only what the file lacks."""
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -61,6 +62,11 @@ def new_ways(
         advised = replace(base, advice=f"it takes more than numbers; {SAMPLE_NEEDED}", is_sample_made_up=True)
         return for_rows(advised, one, version, made_up_rows(features), tries)
 
+    def with_times() -> Loaded:
+        from . import sample_times
+
+        return sample_times.checked(for_sample(estimator, sample_times.with_dates), read_sample(estimator), version)
+
     if estimator.takes == "texts":
         with_call = replace(base, call=Call(estimator.model, takes_texts=True))
         yield lambda: for_one_column(with_call, text_sample(), as_list=begins_with_vectorizer(estimator.model))
@@ -73,7 +79,9 @@ def new_ways(
         yield categorical
     else:
         yield lambda: for_sample(estimator)
-    yield lambda: for_sample(estimator, with_dates)
+    yield with_times
+    if version.registered is not None:
+        yield lambda: for_sample(estimator, without_infinities)
     if estimator.inner_features:
         yield lambda: for_sample(replace(estimator, features=lambda _: estimator.inner_features))
     if not any(estimator.names):
@@ -164,17 +172,9 @@ def read_sample(estimator: Estimator) -> Any:
     return samples.read(lambda name, place: place in codes or feature_of(name, place).is_text) if codes else sample
 
 
-def with_dates(sample: Any) -> Any:
-    """Parses the dates that a text file can only hold as text."""
-    from ..serving.columns import ISO_DATE
-
-    def are_dates(values: Any) -> bool:
-        return values.count() > 0 and all(isinstance(cell, str) and ISO_DATE.match(cell) for cell in values.dropna())
-
-    labels = [label for label in sample.columns if are_dates(sample[label])]
-    if not labels:
-        raise NotServable("the sample has no dates")
-    return sample.assign(**{label: samples.parse_times(sample[label]) for label in labels})
+def without_infinities(sample: Any) -> Any:
+    """Earlier releases read them as missing values."""
+    return required(sample).replace([math.inf, -math.inf], math.nan)
 
 
 def text_sample(is_required: bool = False) -> Any:
