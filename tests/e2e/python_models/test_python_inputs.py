@@ -336,6 +336,39 @@ class Values(python_wrappers.WrapperTest):
         self.push("large", self.code("large", LAST_DIGITS.format(first=IDS[0])))
         self.assert_ids_are_exact("large", range(len(IDS)))
 
+    def test_a_sample_is_read_with_the_names_that_a_run_would_match(self):
+        rows = NUMBERS.set_axis(["zone", "Trip Length"], axis=1)
+        booster = lightgbm.LGBMRegressor(n_estimators=3, n_jobs=1, verbose=-1)
+        scaled = compose.make_column_transformer((preprocessing.StandardScaler(), ["zone", "trip_length"]))
+        plain = rows.head().to_csv(index=False)
+        swapped = rows.head().iloc[:, ::-1].to_csv(index=False)
+        unnamed = rows.rename_axis("Unnamed: 0").reset_index()
+        for name, model, names, sample, inputs in [
+            ("spaces", linear_model.Ridge(), None, plain.replace(",", ", "), None),
+            ("title", linear_model.Ridge(), None, f"Rides,\n,\n{plain}", None),
+            ("untrimmed", linear_model.Ridge(), ["zone", " Trip Length"], plain.replace(",", ", "), None),
+            ("capitals", booster, None, swapped.upper(), ["Trip_Length", "zone"]),
+            ("underscores", booster, None, plain, None),
+            ("behind-a-step", make_pipeline(scaled, booster), ["zone", "trip_length"], plain, None),
+            ("unnamed", linear_model.Ridge(), None, rows.head().to_csv(), None),
+        ]:
+            with self.subTest(name):
+                trained = unnamed if name == "unnamed" else rows.set_axis(names or list(rows), axis=1)
+                folder = save(model.fit(trained, MINUTES), self.folder / name)
+                (folder / "sample.csv").write_text(sample)
+                self.assertEqual([one["name"] for one in self.push(name, folder)["inputs"]], inputs or list(trained))
+                assert_same(self.predicted(name, trained), {"output": model.predict(trained)})
+
+    def test_two_columns_that_match_one_feature_are_refused_until_one_has_its_name(self):
+        model = linear_model.Ridge().fit(NUMBERS, MINUTES)
+        sample = NUMBERS.head().rename(columns={"km": "KM"}).assign(Km=0.5)
+        folder = save(model, self.folder / "twice", sample)
+        refusal = " ".join(self.node.attempt("model", "push", "twice", folder).stderr.split())
+        self.assertIn("the columns 'KM', 'Km' of the sample all match 'km'; give one of them that name", refusal)
+        sample.rename(columns={"KM": "km"}).to_csv(folder / "sample.csv", index=False)
+        self.push("twice", folder)
+        assert_same(self.predicted("twice", NUMBERS), {"output": model.predict(NUMBERS)})
+
 
 if __name__ == "__main__":
     unittest.main()

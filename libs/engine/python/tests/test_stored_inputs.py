@@ -97,6 +97,15 @@ class StoredInputs(RunnerTest):
         stored = self.stored(model, inputs, {"../sample-columns.json": converted})
         np.testing.assert_allclose(stored.predict(TABLE)["output"], model.predict(TABLE))
 
+    def test_columns_keep_the_names_that_pandas_gave_them(self):
+        model = Ridge().fit(TABLE.to_numpy(), TARGET)
+        column = {"type": "number", "has_gaps": False, "rows": 2, "values": [1.5, 2.5], "written": ["1.5", "2.5"]}
+        columns = [{**column, "name": name} for name in ("column_1", "income")]
+        files = {"../sample-columns.json": json.dumps({"file": "sample.csv", "columns": columns})}
+        rows = TABLE.set_axis(["Unnamed: 0", " income"], axis=1)
+        stored = self.stored(model, dict.fromkeys(rows, "FP64"), files)
+        np.testing.assert_allclose(stored.predict(rows)["output"], model.predict(TABLE.to_numpy()))
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -16,6 +16,7 @@ from ..loaded import SAMPLE_NEEDED, Version, class_names
 from . import samples, trained
 from .features import Estimator, Feature
 from .independence import package_of
+from .sample_names import Names
 
 # The types of numeric categories, by the numbers that XGBoost stores for them.
 XGBOOST_TYPES = dict(enumerate(["f4", "f8", "i1", "u1", "i2", "u2", "i4", "u4", "i8", "u8"], start=7))
@@ -276,7 +277,7 @@ def xgboost_texts(
     is_stated = stated and [len(str(text)) for text in stated] == [end - begin for begin, end in spans]
     if stated and is_stated and "".join(map(str, stated)).startswith(kept):
         return stated
-    sample = samples.read(lambda label, place: label == name or None)
+    sample = samples.read(lambda label, place: label == name or None, Names([name]))
     known = (
         {cell for cell in sample[name] if isinstance(cell, str)} if name in getattr(sample, "columns", ()) else set()
     )

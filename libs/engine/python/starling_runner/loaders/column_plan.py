@@ -12,6 +12,7 @@ from ..loaded import SAMPLE_NEEDED
 from . import encoders, samples, trained
 from .column_steps import ForColumns, Part
 from .features import listed, same_name
+from .sample_names import Names
 from .step_links import USE_CODE, has_own_names, names_in
 
 
@@ -35,7 +36,7 @@ def for_columns(
     for name, step, text in reversed(steps):
         later = [*wanted, *(column for one in stated for column in one.columns)]
         stated.insert(0, read(name, step, text, later))
-    inputs = list(before) or (needed_for(wanted, stated, after[0]) if wanted else names_of_sample())
+    inputs = list(before) or (needed_for(wanted, stated, after[0]) if wanted else names_of_sample(stated))
     if is_observed and wanted:
         used = set(map(same_name, [*wanted, *(column for one in stated for column in one.columns)]))
         inputs = [name for name in inputs if same_name(name) in used]
@@ -101,8 +102,9 @@ def needed_for(wanted: Sequence[str], stated: Sequence[Stated], next_name: str) 
     return names
 
 
-def names_of_sample() -> list[str]:
-    names = [str(label) for label in getattr(samples.read(lambda *_: None), "columns", ())]
+def names_of_sample(stated: Sequence[Stated]) -> list[str]:
+    wanted = Names([column for one in stated for column in one.columns])
+    names = [str(label) for label in getattr(samples.read(lambda *_: None, wanted), "columns", ())]
     if not names:
         raise NotServable(f"the names and the order of its columns are unknown; {SAMPLE_NEEDED}")
     return names

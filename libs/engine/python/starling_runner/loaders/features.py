@@ -143,6 +143,12 @@ def listed(items: Sequence[str]) -> str:
     return ", ".join(items[:LISTED_MAX]) + more
 
 
+def are_positions(names: Sequence[Any]) -> bool:
+    """Whether they only number the columns, as pandas, XGBoost and the reader of a file without a header do."""
+    stems = [("", 0), ("f", 0), ("Column_", 0), ("column_", 1)]
+    return any(all(str(name) == f"{stem}{at}" for at, name in enumerate(names, start)) for stem, start in stems)
+
+
 def feature_order(names: Sequence[str | None], sample: Any) -> list[Any] | None:
     """Labels of the sample's columns in the order of the features; None if only their places can match them."""
     exact = {str(label): label for label in sample.columns}

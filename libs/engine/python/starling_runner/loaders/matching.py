@@ -13,11 +13,12 @@ from ..errors import NotServable
 from ..loaded import Call, Loaded, Version
 from ..serving import answers, arrays
 from ..serving.forms import Alone
-from . import absent_keys, sample_gaps, samples
+from . import absent_keys, encoders, sample_gaps, samples
 from .categories import translation
-from .features import Estimator, Feature, feature_order, listed, narrowed_matrix, preparation, same_name
+from .features import Estimator, Feature, are_positions, feature_order, listed, narrowed_matrix, preparation, same_name
 from .independence import package_of
 from .precision_trial import PrecisionTrial
+from .sample_names import Names
 from .training_types import trained_as
 
 # What a model gets in the columns that it drops. Some wrappers would refuse NaN.
@@ -45,6 +46,15 @@ def calling(base: Loaded, convert: Callable[[Any], Any]) -> Loaded:
 
     scores = {name: converting(method) for name, method in base.scores.items()}
     return replace(base, predict=converting(base.predict), scores=scores)
+
+
+def names_of(estimator: Estimator) -> Names:
+    """LightGBM has spelled them if it is in the step that has them."""
+    first = next(iter(encoders.steps_of(getattr(estimator.model, "best_estimator_", estimator.model))), None)
+    named = first if hasattr(first, "feature_names_in_") else estimator.model
+    has_lightgbm = any(package_of(type(part)) == "lightgbm" for part in encoders.objects_within(named))
+    names = estimator.names if any(estimator.names) else [feature.name for feature in estimator.described()]
+    return Names([name for name in names if name], has_lightgbm)
 
 
 def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, tries: bool) -> Loaded:
@@ -88,8 +98,11 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     if tries and unknown and not samples.listed_types():
         from .type_trial import Trial
 
-        trial = Trial([base.predict, *base.scores.values()], sample, samples.read(lambda *_: True), estimator.hints())
-        trial.run(unknown, samples.declared_types())
+        names = names_of(estimator)
+        trial = Trial(
+            [base.predict, *base.scores.values()], sample, samples.read(lambda *_: True, names), estimator.hints()
+        )
+        trial.run(unknown, samples.declared_types(names))
         sample, optional = trial.sample, optional | set(trial.optional)
         unprepared = replace(unprepared, details=[*base.details, *trial.details], problems=trial.problems)
         base = calling(unprepared, prepare)
@@ -108,8 +121,8 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
         absent_as = absent_keys.checked(proposed, estimator.predict, prepare(sample.copy()))
         optional |= {label for label, substitute in absent_as.items() if substitute != absent_keys.NOTHING}
     if version.registered is not None:
-        names = {spec["name"] for spec in version.registered["inputs"] if spec["optional"]}
-        optional = {label for label in sample if str(label) in names}
+        registered = {spec["name"] for spec in version.inputs if spec["optional"]}
+        optional = {label for label in sample if str(label) in registered}
 
     has_listed_types = bool(samples.listed_types())
     # The first rows of a sample may have none of the large integers that the model has learned.
@@ -191,7 +204,7 @@ def features_as_trained(estimator: Estimator, match: Match) -> dict[Any, Feature
     """Has a feature for each column that the model gets."""
     features = [with_hinted_none(match.features.get(label, Feature(None)), estimator) for label in match.order]
     # statsmodels has only linear models.
-    declared = {} if package_of(type(estimator.model)) == "statsmodels" else samples.declared_types()
+    declared = {} if package_of(type(estimator.model)) == "statsmodels" else samples.declared_types(names_of(estimator))
     return dict(zip(match.order, trained_as(features, [declared.get(str(one)) for one in match.order]), strict=True))
 
 
@@ -247,12 +260,6 @@ def are_dropped(names: Sequence[str], estimator: Estimator) -> bool:
 def is_by_name(predict: Callable[[Any], Any], sample: Any) -> bool:
     """Whether the model works with the columns of the sample, but not under other names."""
     return not works(predict, sample.set_axis([f"column {place}" for place in range(sample.shape[1])], axis=1))
-
-
-def are_positions(names: Sequence[Any]) -> bool:
-    """Whether they only number the columns, as pandas, XGBoost and the reader of a file without a header do."""
-    stems = [("", 0), ("f", 0), ("Column_", 0), ("column_", 1)]
-    return any(all(str(name) == f"{stem}{at}" for at, name in enumerate(names, start)) for stem, start in stems)
 
 
 def other_names(lacking: Sequence[str], names: Sequence[str | None], labels: Sequence[Any]) -> str:

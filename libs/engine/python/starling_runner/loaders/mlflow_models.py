@@ -20,6 +20,7 @@ from . import independence, samples
 from .estimators import best_of_search, feature_names, named_features, probability_outputs
 from .features import Feature, feature_order, same_name
 from .mlflow_estimators import Unsigned, is_like_sample
+from .sample_names import Names
 
 # Kinds of columns by MLflow's names. The others are numbers.
 KINDS = {"string": "text", "binary": "bytes", "datetime": "datetime"}
@@ -57,7 +58,8 @@ def ways_through_mlflow(model: Any, version: Version) -> Iterator[Callable[[], L
     ]
     kinds = {str(column.label): column.kind for column in columns}
     try:
-        sample = samples.read(lambda name, _: kinds[name] in ("text", "bytes") if name in kinds else None)
+        names = Names(list(kinds) or [str(feature.name) for feature in features.values()], keeps_spaces=not kinds)
+        sample = samples.read(lambda name, _: kinds[name] in ("text", "bytes") if name in kinds else None, names)
     except NotServable:
         # Earlier releases ignored every sample but sample.csv and sample.json.
         if version.registered is None:

@@ -10,6 +10,7 @@ import numpy
 
 from ..errors import NotServable
 from ..serving.large_integers import exact_type
+from .sample_names import Names
 
 # The node has read the sample as `starling run` reads a table, and has written its columns here.
 CONVERTED_FILE = "../sample-columns.json"
@@ -19,7 +20,7 @@ INFINITY = re.compile(r"(?i)[-+]?inf(inity)?")
 IsText = Callable[[str, int], bool | None]
 
 
-def read(is_text: IsText) -> Any:
+def read(is_text: IsText, names: Names | None = None) -> Any:
     """A DataFrame, or an array for a JSON list without names. None if there is no sample."""
     if not os.path.exists(CONVERTED_FILE):
         return with_texts(read_with_pandas(), is_text)
@@ -39,9 +40,7 @@ def read(is_text: IsText) -> Any:
     import pandas
 
     columns = converted["columns"]
-    labels = [column["name"] for column in columns]
-    if name == "sample.csv":
-        labels = names_of_pandas(labels)
+    labels = (names or Names()).labels([column["name"] for column in columns])
     named = enumerate(zip(labels, columns, strict=True))
     return pandas.DataFrame(
         {label: values_of(label, column, is_text(label, place)) for place, (label, column) in named}
@@ -95,27 +94,18 @@ def is_typed_array(rows: Any) -> bool:
     return isinstance(rows, dict) and rows.keys() == {"array", "dtypes"} and isinstance(rows["dtypes"], str)
 
 
-def declared_types() -> dict[str, str]:
+def declared_types(names: Names | None = None) -> dict[str, str]:
     """The type of each column in pandas, by its name. Empty unless the sample is a Parquet file, or lists them."""
+    columns = converted_columns()
+    labels = (names or Names()).labels([column["name"] for column in columns])
     # pandas reads plain integers with gaps as floats.
     types = {name: one["dtype"] for name, one in listed_types().items()} or {
-        column["name"]: "float64" if column["has_gaps"] and "int" in column["dtype"] else column["dtype"]
-        for column in converted_columns()
+        label: "float64" if column["has_gaps"] and "int" in column["dtype"] else column["dtype"]
+        for label, column in zip(labels, columns, strict=True)
         if column.get("dtype")
     }
     kept = re.compile(r"(?i)(u?int|float)\d+|bool(ean)?")
     return {name: dtype if kept.fullmatch(dtype) else "object" for name, dtype in types.items()}
-
-
-def names_of_pandas(labels: list[str]) -> list[str]:
-    """A model that was trained on `read_csv` knows the names as pandas has them: untrimmed, or as `Unnamed: 0`."""
-    import pandas
-
-    try:
-        names = list(pandas.read_csv("sample.csv", nrows=0).columns)
-    except ValueError:
-        return labels
-    return names if len(names) == len(labels) else labels
 
 
 def values_of(label: str, column: dict[str, Any], is_text: bool | None) -> Any:

@@ -12,7 +12,7 @@ from ..loaded import SAMPLE_NEEDED, Call, Loaded, Version
 from . import encoders, independence, samples
 from .features import Estimator, Feature, listed, made_up_rows, same_name
 from .labels import library_step
-from .matching import calling, for_rows, text_places, two_rows_at_least, works
+from .matching import calling, for_rows, names_of, text_places, two_rows_at_least, works
 
 # Most keys of a DictVectorizer that become inputs without a sample. Beyond that they are words, and no columns.
 KEYS_MAX = 1000
@@ -104,7 +104,7 @@ def stored_ways(base: Loaded, estimator: Estimator, version: Version) -> Iterato
 
 def registered_types(estimator: Estimator, version: Version) -> Callable[[int, Feature], str | None]:
     """Returns the function that gives the registered type of a feature at a place."""
-    inputs = (version.registered or {})["inputs"]
+    inputs = version.inputs
     types = {same_name(spec["name"]): spec["data_type"] for spec in inputs}
 
     def type_of(place: int, feature: Feature) -> str | None:
@@ -162,14 +162,15 @@ def read_sample(estimator: Estimator) -> Any:
             return by_name.get(same_name(name), Feature(name))
         return features[place] if place < len(features) else Feature(name)
 
-    sample = samples.read(lambda name, place: feature_of(name, place).is_text)
+    names = names_of(estimator)
+    sample = samples.read(lambda name, place: feature_of(name, place).is_text, names)
     columns = enumerate(getattr(sample, "columns", ()))
     codes = {
         place
         for place, label in columns
         if feature_of(str(label), place).takes_digits and sample.iloc[:, place].dtype.kind in "iuf"
     }
-    return samples.read(lambda name, place: place in codes or feature_of(name, place).is_text) if codes else sample
+    return samples.read(lambda name, at: at in codes or feature_of(name, at).is_text, names) if codes else sample
 
 
 def without_infinities(sample: Any) -> Any:
