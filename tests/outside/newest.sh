@@ -32,7 +32,8 @@ python3 --version
 "$uv" pip freeze --python "$folder/venv"
 
 failed=
-for suite in libs/engine/python/tests/test_*.py tests/e2e/native_engine/test_{native,native_kinds,native_calls,trees}.py; do
+for suite in libs/engine/python/tests/test_*.py tests/e2e/native_engine/test_{native,native_kinds,native_calls,trees}.py \
+    tests/e2e/python_models/test_python_inputs.py; do
     python3 -m pytest --quiet --tb=short "$suite" || failed+=" $(basename "$suite" .py)"
 done
 [ -z "$failed" ] || { echo "these suites have failed:$failed" >&2; exit 1; }

@@ -1,5 +1,6 @@
 """A saved model gets each column in the type and at the place that it was trained with, or the push says why not."""
 
+import datetime
 import decimal
 import importlib
 import json
@@ -7,6 +8,7 @@ import os
 import sys
 import unittest
 import warnings
+import zoneinfo
 from unittest import mock
 
 import lightgbm
@@ -50,6 +52,28 @@ sample = pd.DataFrame({{"shop": pd.array([{first}, None], "Int64")}})
 def predict(rows):
     return (rows["shop"] % 100).to_numpy(float, na_value=-1)
 """
+CLOCKS = """
+import datetime, zoneinfo
+import pandas as pd, pyarrow as pa
+
+times = pd.Series(pd.date_range("2026-01-05", periods=2, freq="h", tz="Europe/Berlin"))
+sample = pd.DataFrame({
+    "numpy": times,
+    "arrow": times.astype(pd.ArrowDtype(pa.timestamp("us", "Europe/Berlin"))),
+    "objects": times.dt.tz_convert(zoneinfo.ZoneInfo("Europe/Berlin")).astype(object),
+    "dateutil": times.dt.tz_convert("dateutil/Europe/Berlin"),
+    "island": times.dt.tz_convert("Australia/Lord_Howe"),
+    "fixed": times.dt.tz_convert("+05:30"),
+    "utc": times.dt.tz_convert(datetime.UTC),
+    "naive": times.dt.tz_localize(None),
+    "day": times.dt.date,
+})
+
+def predict(rows):
+    return {name: [time.isoformat() for time in column] for name, column in rows.items()}
+"""
+ZONES = dict.fromkeys(["numpy", "arrow", "objects", "dateutil"], "Europe/Berlin")
+ZONES |= {"island": "Australia/Lord_Howe", "fixed": "+05:30", "utc": "UTC"}
 
 
 def encoded(*steps, last=None):
@@ -368,6 +392,28 @@ class Values(python_wrappers.WrapperTest):
         sample.rename(columns={"KM": "km"}).to_csv(folder / "sample.csv", index=False)
         self.push("twice", folder)
         assert_same(self.predicted("twice", NUMBERS), {"output": model.predict(NUMBERS)})
+
+    def test_a_time_reaches_the_model_in_the_zone_of_its_input(self):
+        self.push("clocks", self.code("clocks", CLOCKS))
+        # Both zones skip the first of their two times and repeat the second, Lord Howe Island by half an hour.
+        changes = ["2026-03-29T02:30:00", "2026-10-25T02:30:00", "2026-10-04T02:15:00", "2026-04-05T01:45:00"]
+        for text in [*changes, "2026-07-10", "2026-07-10T18:00:00Z", "2026-10-25 02:30:00+01:00"]:
+            with self.subTest(text):
+                time = datetime.datetime.fromisoformat(text)
+                naive = time.astimezone(datetime.UTC).replace(tzinfo=None) if time.tzinfo else time
+                expected = {"naive": naive.isoformat(), "day": time.date().isoformat()}
+                for name, key in ZONES.items():
+                    zone = zoneinfo.ZoneInfo("Asia/Kolkata" if name == "fixed" else key)
+                    instant = time.replace(tzinfo=time.tzinfo or zone).astimezone(datetime.UTC)
+                    expected[name] = instant.astimezone(zone).isoformat()
+                status, _, found = self.node.post("/v1/models/clocks:predict", dict.fromkeys(expected, text))
+                self.assertEqual((status, json.loads(found)), (200, expected))
+
+    def test_a_version_is_described_with_the_zones_of_its_inputs(self):
+        self.push("described", self.code("described", CLOCKS))
+        described = " ".join(self.node.run("describe", "version", "described", "v1").split())
+        for name, zone in (ZONES | {"naive": "no zone; offsets are converted to UTC"}).items():
+            self.assertIn(f"time input {name} ({zone})", described)
 
 
 if __name__ == "__main__":

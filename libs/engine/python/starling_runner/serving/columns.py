@@ -4,6 +4,7 @@ The protocol has only numbers, booleans and bytes. A date travels as ISO 8601 te
 object as JSON. A missing text is MISSING_TEXT, and integers or booleans with gaps arrive as floats with NaN.
 """
 
+import datetime
 import json
 import re
 from collections.abc import Hashable, Sequence
@@ -21,6 +22,8 @@ from .packed import Unpacked
 from .wire import MISSING_TEXT
 
 ISO_DATE = re.compile(r"\s*\d{4}-\d\d-\d\d")
+# Longer than any period that a zone has skipped.
+BEFORE_CHANGE = pandas.Timedelta(days=2)
 # Most rows of a sample that are tried one by one because their lists differ in length.
 RAGGED_ROWS_MAX = 8
 # Kinds by what `infer_dtype` finds in a column of objects.
@@ -45,11 +48,24 @@ class Column:
     has_open_lengths: bool = False
     # Whether it takes floats for large integers, because a stored version has such a sample and an FP64 input.
     may_round: bool = False
+    # The time zone of a "datetime", as pandas takes it.
+    zone: Any = None
 
     @property
     def keeps_none(self) -> bool:
         """Whether texts stay objects. pandas 3 would give them the type `str`, which turns None into NaN."""
         return self.kind == "text" and (self.missing is None or self.missing is pandas.NA)
+
+    @property
+    def zone_name(self) -> str | None:
+        """A name of IANA, or a fixed offset such as `+05:30`."""
+        if self.zone is None:
+            return None
+        zone = pandas.Timestamp(0, tz=self.zone).tz
+        # zoneinfo, pytz and dateutil each have their own attribute.
+        name = getattr(zone, "key", None) or getattr(zone, "zone", None)
+        name = name or getattr(zone, "_filename", "").partition("zoneinfo/")[2]
+        return name or datetime.time(tzinfo=zone).isoformat()[8:14].replace("+00:00", "UTC") or None
 
     @classmethod
     def of(cls, label: Hashable, values: Any) -> "Column":
@@ -57,9 +73,10 @@ class Column:
         dtype = values.dtype
         if isinstance(dtype, pandas.CategoricalDtype):
             plain = cls.of(label, pandas.Series(dtype.categories))
-            return cls(label, plain.kind, plain.stored, dtype)
+            return cls(label, plain.kind, plain.stored, dtype, zone=plain.zone)
         if dtype.kind in "Mm":
-            return cls(label, "datetime" if dtype.kind == "M" else "duration", dtype=dtype)
+            zone = getattr(getattr(dtype, "pyarrow_dtype", dtype), "tz", None)
+            return cls(label, "datetime" if dtype.kind == "M" else "duration", dtype=dtype, zone=zone)
         if isinstance(dtype, numpy.dtype) and dtype.kind != "O":
             return cls(label, "number", dtype)
         if dtype.kind in "biuf":
@@ -84,7 +101,9 @@ class Column:
         found = pandas.api.types.infer_dtype(given)
         if found in NUMBERS_IN_OBJECTS:
             return cls(label, "number", numpy.dtype((exact_type(label, given) or NUMBERS_IN_OBJECTS[found]).lower()))
-        return cls(label, KINDS_OF_OBJECTS.get(found, "text"), missing=missing)
+        has_one_zone = found == "datetime" and len({str(getattr(cell, "tzinfo", None)) for cell in given}) == 1
+        zone = getattr(given[0], "tzinfo", None) if has_one_zone else None
+        return cls(label, KINDS_OF_OBJECTS.get(found, "text"), missing=missing, zone=zone)
 
     def to_tensor(self, values: Any) -> Any:
         """Converts the column of a sample."""
@@ -173,8 +192,11 @@ class Column:
         time = pandas.Timestamp(text)
         if self.kind == "date":
             return time.date()
-        zone = getattr(self.dtype, "tz", None)
-        return time.tz_localize(zone) if time.tzinfo is None else time.tz_convert(zone)
+        if time.tzinfo is not None:
+            return time.tz_convert(self.zone)
+        # A repeated or skipped time has the offset from before the change of the clocks, as in zoneinfo.
+        local = time.tz_localize(self.zone, ambiguous=True, nonexistent="NaT")
+        return local if local is not pandas.NaT else (time - BEFORE_CHANGE).tz_localize(self.zone) + BEFORE_CHANGE
 
 
 def categorical(name: str, values: Any, dtype: Any, refuses_unknown: bool) -> Any:
@@ -213,6 +235,8 @@ class Table:
         for column in self.columns:
             if getattr(column.dtype, "na_value", None) is pandas.NA:
                 return f"the column '{column.label}' now has the type {column.dtype}"
+            if column.zone is not None and not hasattr(column.dtype, "tz"):
+                return f"the column '{column.label}' now has the time zone of the sample"
             if column.keeps_none:
                 return f"a missing value in the column '{column.label}' is now None"
         return None

@@ -167,6 +167,7 @@ class Runs:
         rules["binary"] = list(map(str, binary)) if self.loaded.mlflow_form else []
         times = (one.label for one in getattr(self.form, "columns", ()) if one.kind in ("date", "datetime"))
         rules["times"] = list(map(str, times))
+        rules["zones"] = {str(one.label): one.zone_name for one in getattr(self.form, "columns", ()) if one.kind == "datetime"}
         rules["categories"] = self.categories()
         rules["is_sample_made_up"] = self.loaded.is_sample_made_up
         rules["absent_as"] = self.loaded.absent_as
