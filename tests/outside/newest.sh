@@ -6,7 +6,7 @@ uv=$PWD/.cache/uv/bin/uv
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 packages=(numpy pandas pyarrow scikit-learn xgboost-cpu lightgbm category-encoders feature-engine imbalanced-learn statsmodels
-    skops skl2onnx onnxruntime mlflow-skinny pytest pip setuptools six)
+    skops skl2onnx onnxruntime mlflow-skinny fastapi httpx pytest pip setuptools six)
 # Other libraries must not hold scikit-learn back, and an old release of theirs without that limit fails to import.
 echo scikit-learn >"$folder/overrides.txt"
 
@@ -33,7 +33,7 @@ python3 --version
 
 failed=
 for suite in libs/engine/python/tests/test_*.py tests/e2e/native_engine/test_{native,native_kinds,native_calls,trees}.py \
-    tests/e2e/python_models/test_python_inputs.py; do
+    tests/e2e/python_models/test_python_inputs.py tests/e2e/requests/test_values_agree.py; do
     python3 -m pytest --quiet --tb=short "$suite" || failed+=" $(basename "$suite" .py)"
 done
 [ -z "$failed" ] || { echo "these suites have failed:$failed" >&2; exit 1; }
