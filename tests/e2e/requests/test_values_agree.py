@@ -312,13 +312,13 @@ class ValuesAgree(unittest.TestCase):
                     self.assert_joined(labels, self.logged, key)
 
     def check_feedback(self):
-        requests = self.table[:12].assign(request_id=range(1000, 1012))
+        requests = self.table[:40].assign(request_id=range(1000, 1040))
         for request_id, row in zip(requests["request_id"], spelled(self.table, "own offset"), strict=False):
             posted(self.model, row, f"?id={request_id}")
         node.apply("Quality", self.model, {"labels": "feedback", "score": "number", "task": "regression"})
         # Three have no request, and two no outcome. pandas writes the ids of a column of floats as 1004.0.
-        labels = self.drawn_labels(pd.DataFrame({"request_id": range(1002, 1015)}, dtype=float))
-        labels.loc[self.draw.sample(range(10), 2), "truth"] = None
+        labels = self.drawn_labels(pd.DataFrame({"request_id": range(1002, 1043)}, dtype=float))
+        labels.loc[self.draw.sample(range(38), 2), "truth"] = None
         file = written(labels, f"{self.model}-feedback.{self.draw.choice(['csv', 'parquet'])}")
         node.run("feedback", "import", file, "--model", self.model, "--map", "truth=value", "--wait")
         eventually("the labels are logged", lambda: self.quality()["labels"]["read"] >= labels["truth"].count())
