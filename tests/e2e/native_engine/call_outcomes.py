@@ -29,7 +29,7 @@ def described(value):
     if not isinstance(value, np.ndarray):
         return repr(value)
     # `repr` is exact, and tells 0 from -0.
-    return [str(value.dtype), value.shape, bool(np.isfortran(value)), value.flags.writeable, repr(value.tolist())]
+    return [str(value.dtype), value.shape, value.flags.fnc, value.flags.writeable, repr(value.tolist())]
 
 
 def outcomes(model, method, rows, code):

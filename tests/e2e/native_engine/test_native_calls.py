@@ -383,6 +383,11 @@ class Calls(Case):
         self.library_runs(0, in_child)
         self.assert_native(0)
 
+    def test_the_audit_uses_nothing_that_is_deprecated(self):
+        self.push_calls([(StandardScaler().fit(MATRIX), "transform", MATRIX[:4])])
+        code = "with warnings.catch_warnings(action='error', category=DeprecationWarning): call(X); call(X)"
+        self.assertEqual(self.library_runs(0, code), [True, False])
+
     def test_a_hook_changes_nothing_else(self):
         tree = DecisionTreeRegressor(max_depth=3, random_state=1)
         regressor = make_pipeline(StandardScaler(), tree).fit(MATRIX, NUMBER)

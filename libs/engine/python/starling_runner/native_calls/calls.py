@@ -113,7 +113,7 @@ class Caller:
             if not is_equal:
                 call.obstacle = "the library has given another result than the native engine"
                 log_fallback(call.name, call.obstacle)
-        call.orders[layout] = "F" if is_equal and numpy.isfortran(expected) else "C"
+        call.orders[layout] = "F" if is_equal and expected.flags.fnc else "C"
         return expected
 
 
