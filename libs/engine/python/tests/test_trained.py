@@ -186,7 +186,7 @@ class Misreads(RunnerTest):
         model = make_pipeline(SCALER, copy.copy(MODEL))
         vars(model[1]).update(a=None, b=False, c="auto", d="warn", e="deprecated", _private=3, fitted_=3)
         # The newer release has removed this parameter.
-        del model[1].n_jobs
+        del model[1].warm_start
         loaded = self.load({"m.pkl": saved_by("9.1.2", model)}, file="m.pkl")
         self.assertEqual(loaded.description["writers"], f"saved with scikit-learn 9.1, runs on {INSTALLED}")
         self.assertEqual((loaded.faults, loaded.details), ("", ""))
