@@ -53,5 +53,7 @@ def outcomes(model, method, rows, code):
         notes.append([described(result), list(map(described, arguments))])
 
     names = {"model": model, "X": rows, "call": call, "note": lambda value: notes.append(described(value))}
+    # A class that the code defines takes its `__module__` from here.
+    names["__name__"] = __name__
     exec(code, {module.__name__: module for module in MODULES} | {"np": np, "pd": pd} | names)  # noqa: S102
     return repr(notes), ran_library
