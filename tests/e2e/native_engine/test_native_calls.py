@@ -318,7 +318,9 @@ class Calls(Case):
             self.assert_native(6, argument)
 
         tables = ["X[:0]", "X.iloc[:, ::-1]", "X.assign(more=1)", "X.astype({'visits': float})", "X.to_numpy()"]
-        tables += [f"X.assign(plan={cells})" for cells in ("None", "pd.NA", "'\\ud800'", "[1, 'pro'] * 2", "b'pro'")]
+        # The strings of pandas 3 cannot hold half a surrogate pair.
+        half_pair = "pd.Series('\\ud800', X.index, object)"
+        tables += [f"X.assign(plan={cells})" for cells in ("None", "pd.NA", half_pair, "[1, 'pro'] * 2", "b'pro'")]
         tables += ["X.astype({'plan': 'category'})", "X.astype({'visits': 'Int64'})", "X.set_axis([0] * 4)"]
         tables += ["X.assign(age=np.inf)", "X.assign(age=pd.Timestamp(0))", "X.to_dict('records')", "X=X", "X, 1", ""]
         matrices = ["X.repeat(257, axis=0)", "X[0]", "X[:, :3]", "X.astype('f4')", "X.astype('>f8')", "X.tolist()"]
@@ -328,7 +330,7 @@ class Calls(Case):
             0: tables,
             1: matrices,
             2: ["X[:, ::-1]", "np.full_like(X, None)"],
-            3: ["[None]", "[np.nan]", "X[0]"],
+            3: ["[None]", "[np.nan]", "['\\ud800']", "X[0]"],
             4: lists,
         }
         for index, arguments in others.items():
