@@ -85,10 +85,12 @@ class Case(python_matrix.WarmNode):
     def setUp(self):
         self.enterContext(warnings.catch_warnings(action="ignore"))
 
-    def push_code(self, source, *options, **objects):
-        """Returns the model's name, and all that the push has printed."""
+    def push_code(self, source, *options, files=None, **objects):
+        """`files` is a folder whose contents join the model. Returns its name, and all that the push has printed."""
         folder = self.folder / f"calls{next(self.numbers)}"
         folder.mkdir()
+        if files:
+            shutil.copytree(files, folder, dirs_exist_ok=True)
         (folder / "model.py").write_text(source)
         shutil.copy(call_outcomes.__file__, folder)
         joblib.dump(objects, folder / "objects.joblib")
@@ -96,8 +98,8 @@ class Case(python_matrix.WarmNode):
         self.assertEqual(done.returncode, 0, done.stderr)
         return folder.name, " ".join((done.stdout + done.stderr).split())
 
-    def push_service(self, *options, source=SERVICE, model=None):
-        return self.push_code(source, *options, model=model or pipeline(), sample=ROWS[0])
+    def push_service(self, *options, source=SERVICE, model=None, files=None):
+        return self.push_code(source, *options, files=files, model=model or pipeline(), sample=ROWS[0])
 
     def predicted(self, name, rows):
         status, _, body = self.node.post(f"/v1/models/{name}:predict", rows)
@@ -174,12 +176,13 @@ class Pushes(Case):
 
     @pytest.mark.long
     def test_a_model_inside_a_wrapper_of_mlflow_is_found(self):
-        saved = self.folder / "saved"
-        mlflow.sklearn.save_model(pipeline(), saved, pip_requirements=[], serialization_format="cloudpickle")
+        files = self.folder / "files"
+        mlflow.sklearn.save_model(pipeline(), files / "saved", pip_requirements=[], serialization_format="cloudpickle")
         source = SERVICE.replace(
             "model.predict_proba(pd.DataFrame([row]))[0, 1]", "model.predict(pd.DataFrame([row]))[0]"
         )
-        name, printed = self.push_service(source=f"{source}import mlflow\nmodel = mlflow.pyfunc.load_model('{saved}')")
+        source += "import mlflow\nmodel = mlflow.pyfunc.load_model('saved')"
+        name, printed = self.push_service(source=source, files=files)
         self.assertIn("1 call in the native engine (Pipeline.predict)", printed)
         labels = [row["score"] for row in self.predicted(name, ROWS)]
         self.assertEqual(labels, pipeline().predict(pd.DataFrame(ROWS)).tolist())
