@@ -11,6 +11,7 @@ use crate::typing::ColumnType;
 const ODD_VALUE: &str = "odd_value";
 const UNCLEAR_VALUE: &str = "unclear_value";
 const ABSENT_IN: &str = "absent_in";
+const LONG_NUMBERS: &str = "long_numbers";
 const WRITTEN_AS: &str = "written_as";
 const JSON_TEXTS: &str = "json_texts";
 const CELLS: &str = "cells";
@@ -28,17 +29,28 @@ pub(crate) struct ColumnTraits {
     pub unclear_value: Option<String>,
     /// The first file that does not have the column.
     pub absent_in: Option<String>,
+    /// Whether a number has more digits than a float holds.
+    pub has_long_numbers: bool,
 }
 
 impl ColumnTraits {
     pub(crate) fn new(field: &Field) -> Self {
         let get = |key: &str| field.metadata().get(key).cloned();
-        Self { odd_value: get(ODD_VALUE), unclear_value: get(UNCLEAR_VALUE), absent_in: get(ABSENT_IN) }
+        Self {
+            odd_value: get(ODD_VALUE),
+            unclear_value: get(UNCLEAR_VALUE),
+            absent_in: get(ABSENT_IN),
+            has_long_numbers: get(LONG_NUMBERS).is_some(),
+        }
     }
 
     pub(crate) fn attach_to(self, field: &Field) -> Field {
-        let all =
-            [(ODD_VALUE, self.odd_value), (UNCLEAR_VALUE, self.unclear_value), (ABSENT_IN, self.absent_in)];
+        let all = [
+            (ODD_VALUE, self.odd_value),
+            (UNCLEAR_VALUE, self.unclear_value),
+            (ABSENT_IN, self.absent_in),
+            (LONG_NUMBERS, self.has_long_numbers.then(String::new)),
+        ];
         let known = all.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
         let metadata = field.metadata().clone().into_iter().chain(known);
         field.clone().with_metadata(metadata.collect())
@@ -48,7 +60,7 @@ impl ColumnTraits {
     pub(crate) fn detach_from(field: &Field) -> Field {
         let mut metadata = field.metadata().clone();
         metadata.retain(|key, _| {
-            ![ODD_VALUE, UNCLEAR_VALUE, ABSENT_IN, ONLY_DECLARED, JSON_TEXTS, TEXT_FORM]
+            ![ODD_VALUE, UNCLEAR_VALUE, ABSENT_IN, LONG_NUMBERS, ONLY_DECLARED, JSON_TEXTS, TEXT_FORM]
                 .contains(&key.as_str())
         });
         field.clone().with_metadata(metadata)

@@ -150,10 +150,24 @@ pub(crate) fn number(text: &str) -> Option<f64> {
 /// Whether the digits are an identifier, such as a postcode or an account. As a number, it would lose leading
 /// zeros or digits.
 pub(crate) fn is_numeric_identifier(text: &str) -> bool {
-    has_leading_zeros(text) || is_too_long(text)
+    let number = text.trim().strip_prefix('+').unwrap_or_default();
+    let is_telephone_number = number.len() >= 10 && number.bytes().all(|byte| byte.is_ascii_digit());
+    has_leading_zeros(text) || is_too_long(text) || is_telephone_number
 }
 
-pub(crate) fn is_too_long(text: &str) -> bool {
+/// Whether a float would change the number. With an exponent or at most 17 digits, it was written from a float.
+pub(crate) fn is_long_number(text: &str) -> bool {
+    const FLOAT_DIGITS_MAX: usize = 17;
+    let digits =
+        || text.trim_matches(|it: char| !it.is_ascii_digit() || it == '0').bytes().filter(u8::is_ascii_digit);
+    let is_long_integer =
+        || text.trim().parse::<i64>().is_ok_and(|it| it.unsigned_abs() > 1 << f64::MANTISSA_DIGITS);
+    text.len() > f64::DIGITS as usize
+        && !text.contains(char::is_alphabetic)
+        && (digits().count() > FLOAT_DIGITS_MAX || is_long_integer() || is_too_long(text))
+}
+
+fn is_too_long(text: &str) -> bool {
     let text = text.trim();
     let is_integer = || text.trim_start_matches(['-', '+']).bytes().all(|byte| byte.is_ascii_digit());
     text.len() >= INTEGER_DIGITS_MAX && is_integer() && text.parse::<i64>().is_err()

@@ -34,6 +34,13 @@ pub(super) fn texts(field: &FieldRef, values: &ArrayRef, target: Target<'_>) -> 
             composites(field, values, fields)
         }
         _ if field.data_type().is_nested() => as_json(field, values),
+        // The lists of a JSON file have floats, even if all are whole numbers.
+        _ if field.data_type().is_floating() && target.data_type.is_integer() => {
+            let texts = scalars(field, values)?;
+            let texts =
+                texts.as_string::<i32>().iter().map(|text| text.map(|text| text.trim_end_matches(".0")));
+            Ok(Arc::new(StringArray::from_iter(texts)))
+        }
         _ => scalars(field, values),
     }
 }

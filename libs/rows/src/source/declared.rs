@@ -15,7 +15,7 @@ use super::files::InputFile;
 use super::parquet::merged_schema::merged;
 use super::partition::PartitionColumn;
 use super::{Source, column, hidden_columns};
-use crate::column::{is_text_form, only_declared};
+use crate::column::{ColumnTraits, is_text_form, only_declared};
 use crate::convert::{is_same, plain};
 
 /// The facts that decide the output type of a column that is copied from the input.
@@ -30,6 +30,8 @@ pub(crate) struct SourceColumn<'a> {
     pub has_cells: bool,
     /// See [`crate::column::as_text_form`].
     pub is_text_form: bool,
+    /// Whether the column is read as floats, which would change some numbers of a text file.
+    pub loses_digits: bool,
 }
 
 #[derive(Default)]
@@ -135,13 +137,16 @@ impl Source {
             let data_type = self.rows.schema().fields()[index].data_type();
             // A query may have given the column another type.
             let declared = self.declared.types.get(name).filter(|(read, _)| read == data_type);
+            let has_cells = column_indexes.contains_key(hidden_columns::written(name).as_str());
+            let has_long_numbers = ColumnTraits::new(&self.rows.schema().fields()[index]).has_long_numbers;
             Some(SourceColumn {
                 name,
                 data_type,
                 declared: declared.map(|(_, declared)| declared),
                 is_text_form: is_text_form(&self.rows.schema().fields()[index]),
                 is_partition: self.declared.partitions.contains(name),
-                has_cells: column_indexes.contains_key(hidden_columns::written(name).as_str()),
+                has_cells,
+                loses_digits: has_long_numbers && has_cells && data_type.is_floating() && !self.keeps_texts,
             })
         };
         names.iter().filter_map(describe).collect()

@@ -234,6 +234,9 @@ fn declared_type(existing: &ExistingColumns, column: &SourceColumn<'_>) -> Optio
         if plain(column.data_type) == DataType::Date64 {
             return Some(DataType::Date32);
         }
+        if column.loses_digits && existing.types.get(column.name).is_none_or(DataType::is_string) {
+            return Some(DataType::Utf8);
+        }
         // Later runs may have to follow this type. The null type could not hold their values, so text is used.
         return (existing.sets_types_of_later_runs && column.data_type.is_null()).then_some(DataType::Utf8);
     };

@@ -11,7 +11,7 @@ use super::rewritten::{Style, are_escaped};
 use super::{ending, header, lone_quotes};
 use crate::column::ColumnTraits;
 use crate::number_format::{DecimalMark, NumberFormat};
-use crate::typing::{ColumnType, is_missing, is_missing_number, is_numeric_identifier};
+use crate::typing::{ColumnType, is_long_number, is_missing, is_missing_number, is_numeric_identifier};
 
 /// Groups of digits with spaces between them are an identifier if all values have the same length of this
 /// many bytes or more, as telephone numbers do.
@@ -197,7 +197,8 @@ fn column(
     let may_be_numeric = kind != ColumnType::Text || odd_value.is_some();
     let ambiguous = if may_be_numeric { ambiguous } else { None };
     let unclear_value = if is_undecided { ambiguous.clone() } else { None };
-    let traits = ColumnTraits { odd_value, unclear_value, ..ColumnTraits::default() };
+    let has_long_numbers = kind != ColumnType::Text && present().any(is_long_number);
+    let traits = ColumnTraits { odd_value, unclear_value, has_long_numbers, ..ColumnTraits::default() };
     CsvColumn { name, kind, format, ambiguous, has_values: present().next().is_some(), traits }
 }
 

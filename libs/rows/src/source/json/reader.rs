@@ -23,7 +23,7 @@ use crate::source::json::key_order;
 use crate::source::text::columns::TextColumn;
 use crate::source::text::opened::ByteSource;
 use crate::source::text::table::{RawRows, Reject, RowReader};
-use crate::typing::{ColumnType, is_too_long, shortened};
+use crate::typing::{ColumnType, is_long_number, shortened};
 
 const LINE_BYTES_MAX: u64 = 64 << 20;
 /// Bytes after which a batch is full.
@@ -70,9 +70,9 @@ pub(in crate::source) fn columns(lines: &[u8]) -> Result<Vec<TextColumn>, String
         let may_be_number = kind == ColumnType::Text && nested.is_none() && (has_numbers || other.is_none());
 
         // A text column that may be numeric records its first value that is not a number, or "" if it has no values.
-        let long_integer = || texts().find(|text| is_too_long(text)).map(str::to_owned);
-        let odd_value = may_be_number.then(|| other.or_else(long_integer).unwrap_or_default());
-        let traits = ColumnTraits { odd_value, ..ColumnTraits::default() };
+        let has_long_numbers = nested.is_none() && other.is_none() && texts().any(is_long_number);
+        let odd_value = may_be_number.then(|| other.unwrap_or_default());
+        let traits = ColumnTraits { odd_value, has_long_numbers, ..ColumnTraits::default() };
         Some(TextColumn { name, kind, nested, has_values, traits })
     };
     Ok(order.into_iter().filter_map(column).collect())
@@ -140,7 +140,7 @@ fn widened(data_type: &DataType, values: &[&Value]) -> DataType {
     match data_type {
         DataType::Int64 if values.iter().any(is_long) => DataType::Int64,
         DataType::Float64 if values.iter().any(is_long) && !values.iter().any(is_float) => DataType::Utf8,
-        DataType::Int64 | DataType::Null => DataType::Float64,
+        DataType::Int64 => DataType::Float64,
         DataType::List(element) => DataType::List(field(
             element,
             values.iter().filter_map(|value| value.as_array()).flatten().collect(),

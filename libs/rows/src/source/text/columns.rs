@@ -80,7 +80,43 @@ impl TextColumn {
         let odd = texts.map(|one| one.traits.odd_value.clone().unwrap_or_else(|| "text".to_owned())).next();
         self.traits.odd_value = if kind == ColumnType::Text && !is_certainly_text { odd } else { None };
         self.traits.unclear_value = self.traits.unclear_value.take().or(other.traits.unclear_value);
+        self.traits.has_long_numbers |= other.traits.has_long_numbers;
         self.kind = kind;
+        if let (Some(own), Some(other)) = (&mut self.nested, &other.nested) {
+            *own = joined_type(own, other);
+        }
+    }
+}
+
+/// A type for the values in the lists or objects of two files. Single values of different types are read as text.
+fn joined_type(one: &DataType, other: &DataType) -> DataType {
+    match (one, other) {
+        (DataType::Null, known) | (known, DataType::Null) => known.clone(),
+        (DataType::List(one), DataType::List(other)) => {
+            DataType::new_list(joined_type(one.data_type(), other.data_type()), true)
+        }
+        (DataType::Struct(one), DataType::Struct(other)) => {
+            let joined = one.iter().map(|own| {
+                let others = other.find(own.name()).map_or(&DataType::Null, |(_, it)| it.data_type());
+                Arc::new(Field::new(own.name(), joined_type(own.data_type(), others), true))
+            });
+            DataType::Struct(
+                joined.chain(other.iter().filter(|it| one.find(it.name()).is_none()).cloned()).collect(),
+            )
+        }
+        _ if one == other || one.is_nested() || other.is_nested() => one.clone(),
+        _ => DataType::Utf8,
+    }
+}
+
+/// Gives a type to the parts of lists and objects that had no values. Text can hold any that appear later.
+fn without_nulls(data_type: &DataType) -> DataType {
+    let field = |field: &FieldRef| Arc::new(Field::new(field.name(), without_nulls(field.data_type()), true));
+    match data_type {
+        DataType::Null => DataType::Utf8,
+        DataType::List(item) => DataType::List(field(item)),
+        DataType::Struct(fields) => DataType::Struct(fields.iter().map(field).collect()),
+        other => other.clone(),
     }
 }
 
@@ -104,7 +140,7 @@ impl TextColumns {
                 }
                 match indexes.remove(&column.name) {
                     Some(index) => {
-                        // A column of JSON objects keeps the first file's fields, so it may miss later keys.
+                        // A column of JSON objects may miss keys if the files disagree on its type.
                         has_all_keys &= columns[index].nested == column.nested;
                         columns[index].join(column);
                     }
@@ -130,9 +166,10 @@ impl TextColumns {
             column.kind = ColumnType::Text;
             column.traits.odd_value = None;
             column.traits.unclear_value = None;
+            column.traits.has_long_numbers = false;
         }
         let field = |column: TextColumn| {
-            let data_type = column.nested.unwrap_or_else(|| column.kind.arrow());
+            let data_type = column.nested.as_ref().map_or_else(|| column.kind.arrow(), without_nulls);
             column.traits.attach_to(&Field::new(column.name, data_type, true))
         };
         let mut metadata = HashMap::from([(HAS_TEXTS.to_owned(), String::new())]);

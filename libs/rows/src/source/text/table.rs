@@ -49,7 +49,7 @@ use crate::source::row_origins::{self, RowOrigins};
 use crate::source::text::columns::{TextColumn, TextColumns};
 use crate::source::text::hidden_columns;
 use crate::source::text::opened::{ByteSource, OpenedText, scattered_lines};
-use crate::typing::{ColumnType, is_too_long, typed};
+use crate::typing::{ColumnType, typed};
 use crate::{RowsError, cores};
 
 #[cfg(fuzzing)]
@@ -233,8 +233,9 @@ impl TextTable {
         let as_texts = found.iter().enumerate().filter(|(_, column)| has_texts && column.nested.is_none());
         for (index, column) in as_texts {
             // JSON's long integers are read as text, but stay numbers in JSON.
-            let has_long_integers =
-                format == TextFormat::Ndjson && column.traits.odd_value.as_deref().is_some_and(is_too_long);
+            let has_long_integers = format == TextFormat::Ndjson
+                && column.kind == ColumnType::Text
+                && column.traits.has_long_numbers;
             let kind = if has_long_integers { ColumnType::Number } else { column.kind };
             let field = |name: String| Arc::new(column::written(&name, kind));
             sources.push((field(hidden_columns::written(&column.name)), ColumnSource::Written(index)));
