@@ -59,7 +59,7 @@ class Features(unittest.TestCase):
         _, remarks = run("row", odd, code=2)
         self.assertIn("numbers: id, a; these may be numbers or not: b ('?'), c ('x')", remarks)
         self.assertIn("such as --map a,b,c=X", remarks)
-        answers, remarks = rows("row", odd, "--keep", "id", "--map", "a,b,c=X")
+        answers, remarks = rows("row", odd, "--keep", "id", "--map", "a,b,c=X", "--max-errors", "1")
         self.assertEqual(answers, [{"id": 7, "y": [1, 2, 3]}, {"id": 8, "y": [4, None, 6]}])
         self.assertIn("the model read X from a, b, c", remarks)
         self.assertIn("values such as '?' or '-', read as missing numbers: 1", remarks)
@@ -114,13 +114,45 @@ class KeptValues(unittest.TestCase):
         answers, _ = run("fee", lines, name="in.ndjson")
         self.assertEqual(answers, b'{"id":17446744073709551615,"code":1.10,"fee":1,"paid":true,"y":1.0}\n')
 
+    def test_long_integers_of_json_keep_their_digits_in_parquet(self):
+        row = {"fee": 1, "hash": 2**64 - 1, "ids": [2**53 + 1], "user": {"id": 2**53 + 1, "hash": 2**64 - 1}}
+        run("fee", json.dumps(row) + "\n", name="in.ndjson", to="scores.parquet")
+        as_text = {"hash": str(2**64 - 1)}
+        expected = row | as_text | {"user": row["user"] | as_text, "y": 1}
+        self.assertEqual(pyarrow.parquet.read_table(folder / "scores.parquet").to_pylist(), [expected])
+
+    def test_only_what_a_spreadsheet_could_run_gets_an_apostrophe(self):
+        plain, formulas = ["-ve", "@name", "+1 (555) 123 x4", "-Kx_9w=="], ["=1+1", "@SUM(A1)", "-2+cmd|x"]
+        lines = "".join(json.dumps({"@id": value, "fee": 1}) + "\n" for value in plain + formulas)
+        answers, _ = run("fee", lines, name="in.ndjson", to="scores.csv")
+        found = [row["@id"] for row in csv.DictReader(io.StringIO(answers.decode()))]
+        self.assertEqual(found, plain + [f"'{value}" for value in formulas])
+
     def test_a_value_that_does_not_fit_a_typed_column_costs_its_row(self):
         late = "fee,invoice\n" + "1,536365\n" * 120_000 + "1,C536379\n"
-        _, remarks = run("fee", late, to="scores.parquet")
+        self.assertIn("--text invoice", run("fee", late, to="scores.parquet", code=1)[1])
+        _, remarks = run("fee", late, "--max-errors", "1", to="scores.parquet")
         self.assertEqual(pyarrow.parquet.read_metadata(folder / "scores.parquet").num_rows, 120_000)
         self.assertIn("'C536379' is not an integer; --text keeps such a column as it is", remarks)
         run("fee", late, "--text", "invoice", to="scores.parquet")
         self.assertEqual(pyarrow.parquet.read_table(folder / "scores.parquet")["invoice"][-1].as_py(), "C536379")
+
+
+class LinesThatAreNoRows(unittest.TestCase):
+    def test_only_a_true_total_is_skipped_however_long_the_file_is(self):
+        for count in (4, 4_000):
+            text = "name;fee;note\n" + f"shop;1,25;{'x' * 600}\n" * count
+            for total, is_true in [(count * 5 // 4, True), (count * 5 // 4 + 1, False)]:
+                with self.subTest(count=count, total=total):
+                    answers, remarks = rows("fee", f"{text}Total;{total},00;\n\nSource: CRM\n", "--keep", "name")
+                    last = [] if is_true else [{"name": "Total", "y": total}]
+                    self.assertEqual((len(answers), answers[count:]), (count + len(last), last))
+                    self.assertIn(f"a total, a footnote or a repeated header, skipped: {1 + is_true}", remarks)
+
+    def test_a_line_of_units_is_a_bad_row(self):
+        saved = "id,fee\n,EUR\n" + "7,1.5\n8,2.5\n" * 10
+        self.assertIn("in.csv, line 2, column 'fee'", run("fee", saved, code=1)[1])
+        self.assertEqual([row["y"] for row in rows("fee", saved, "--max-errors", "1")[0]], [1.5, 2.5] * 10)
 
 
 class WhatIsNotSeenIsAsked(unittest.TestCase):
@@ -170,9 +202,12 @@ class FilesOfOtherPrograms(unittest.TestCase):
         _, remarks = run("fee", saved, "--csv", "sheet=May", code=2)
         self.assertIn("it has no sheet 'May' with rows; its sheets with rows are About, March, April", remarks)
 
-    def test_row_names_of_r_are_no_feature(self):
-        answers, _ = rows("row", '"V1","V2","V3"\n"1",5,6,7\n"2",8,9,10\n')
-        self.assertEqual([(row["column_1"], row["y"]) for row in answers], [("1", [5, 6, 7]), ("2", [8, 9, 10])])
+    def test_row_names_of_r_need_a_name_in_the_header(self):
+        saved = '"V1","V2","V3"\n"1",5,6,7\n"2",8,9,10\n'
+        self.assertIn("its header has 3 names and its rows have 4 values", run("row", saved, code=2)[1])
+        # This is what `write.csv` writes.
+        answers, _ = rows("row", '"",' + saved, "--keep", "column_1")
+        self.assertEqual([(row["column_1"], row["y"]) for row in answers], [(1, [5, 6, 7]), (2, [8, 9, 10])])
 
     def test_each_column_has_its_own_decimal_mark_also_in_sql(self):
         saved = "a;b;c\n1\u202f200,5;48.1375;12'500\n0,25;1,200.5;950\n"
@@ -180,12 +215,29 @@ class FilesOfOtherPrograms(unittest.TestCase):
             answers, _ = rows("row", saved, *options, "--map", "a,b,c=X")
             self.assertEqual([row["y"] for row in answers], [[1200.5, 48.1375, 12500], [0.25, 1200.5, 950]])
 
-    def test_a_late_json_key_is_a_column_or_is_named(self):
+    def test_a_late_json_key_is_a_column_or_fails_the_run(self):
         lines = (json.dumps({"fee": 1, "note": "x" * 10_000}) + "\n") * 110 + '{"fee": 2, "coupon": "C7"}\n'
         self.assertEqual(rows("fee", lines, name="in.ndjson")[0][-1]["coupon"], "C7")
         command = [BINARY, "run", "fee.onnx", "--from", "-", "--to", "-"]
-        piped = subprocess.run(command, cwd=folder, env=ENVIRONMENT, input=lines, capture_output=True, text=True, check=True)
-        self.assertIn("are left out: coupon;", piped.stderr)
+        options = {"cwd": folder, "env": ENVIRONMENT, "input": lines, "capture_output": True, "text": True}
+        piped = subprocess.run(command, **options)
+        self.assertEqual(piped.returncode, 2)
+        self.assertRegex(piped.stderr, "the field 'coupon' first appears too late .*--keep")
+        self.assertEqual(subprocess.run([*command, "--keep", "fee"], **options, check=True).stdout.count("\n"), 112)
+
+    def test_a_csv_column_of_the_newest_file_is_kept_and_one_outside_the_sample_fails_the_run(self):
+        def score(wider, *flags):
+            (folder / "exports").mkdir(exist_ok=True)
+            for number in range(20):
+                (folder / f"exports/{number:02}.csv").write_text("fee,coupon\n1,C7\n" if number == wider else "fee\n1\n")
+            command = [BINARY, "run", "fee.onnx", "--from", "exports", "--to", "-", *flags]
+            return subprocess.run(command, cwd=folder, env=ENVIRONMENT, capture_output=True, text=True)
+
+        self.assertEqual(score(19).stdout.split(), ["fee,coupon,y", *["1,,1.0"] * 19, "1,C7,1.0"])
+        refused = score(10)
+        self.assertEqual(refused.returncode, 2)
+        self.assertRegex(refused.stderr, "the field 'coupon' first appears too late .*--keep")
+        self.assertEqual(score(10, "--keep", "fee").stdout.split(), ["fee,y", *["1,1.0"] * 20])
 
     def test_arrow_files_and_streams(self):
         TABLE.astype({"town": "category"}).to_feather(folder / "in.feather")
@@ -196,18 +248,30 @@ class FilesOfOtherPrograms(unittest.TestCase):
             stream.write_table(table, max_chunksize=2)
         self.expect("in.arrows", sink.getvalue())
 
-    def test_texts_of_windows(self):
-        saved = TABLE.to_csv(index=False, sep=";", decimal=",").encode("cp1252")
-        self.assertIn("the file is not UTF-8, and is read as windows-1252; --csv encoding=", self.expect("in.csv", saved))
+    def test_texts_of_windows_need_their_encoding(self):
+        for name, text in {
+            "in.csv": TABLE.to_csv(index=False, sep=";", decimal=","),
+            "in.ndjson": TABLE.to_json(orient="records", lines=True, force_ascii=False),
+        }.items():
+            _, remarks = run("fee", text.encode("cp1252"), name=name, code=2)
+            self.assertIn("is not UTF-8; name its encoding, as in --csv encoding=windows-1252", remarks)
+            answers, _ = rows("fee", text.encode("cp1252"), "--csv", "encoding=windows-1252", name=name)
+            self.assertEqual([row["town"] for row in answers], list(TABLE.town))
 
-    def test_standard_input_is_decoded_once_and_a_guess_is_said(self):
+    def test_a_byte_of_windows_beyond_the_sample_gets_the_same_advice(self):
+        saved = "fee,town\n" + f"1,{'x' * 1000}\n" * 2000 + "2,K\u00f6ln\n"
+        _, remarks = run("fee", saved.encode("cp1252"), code=1)
+        self.assertRegex(remarks, "line 2002: the row is not UTF-8; .*--csv encoding=windows-1252")
+
+    def test_standard_input_is_decoded_once_and_never_on_a_guess(self):
         saved = "fee,town\n1.5,M\u00fcller\n".encode("cp1252")
-        guess = "standard input: the file is not UTF-8, and is read as windows-1252"
-        for said, is_guessed in [([], True), (["--csv", "encoding=windows-1252"], False)]:
-            command = [BINARY, "run", "fee.onnx", "--from", "-", "--to", "-", *said]
-            done = subprocess.run(command, cwd=folder, env=ENVIRONMENT, input=saved, capture_output=True, check=True)
-            self.assertEqual(done.stdout.decode(), "fee,town,y\n1.5,M\u00fcller,1.5\n")
-            self.assertEqual(guess in done.stderr.decode(), is_guessed)
+        command = [BINARY, "run", "fee.onnx", "--from", "-", "--to", "-"]
+        options = {"cwd": folder, "env": ENVIRONMENT, "input": saved, "capture_output": True}
+        refused = subprocess.run(command, **options)
+        self.assertEqual((refused.returncode, refused.stdout), (2, b""))
+        self.assertIn(b"standard input: line 2 is not UTF-8", refused.stderr)
+        done = subprocess.run([*command, "--csv", "encoding=windows-1252"], **options, check=True)
+        self.assertEqual(done.stdout.decode(), "fee,town,y\n1.5,M\u00fcller,1.5\n")
 
     def test_parquet_files_whose_types_differ(self):
         (folder / "lake").mkdir()

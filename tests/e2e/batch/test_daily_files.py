@@ -10,6 +10,7 @@ import random
 import sqlite3
 import tempfile
 import unittest
+from decimal import Decimal
 from pathlib import Path
 from unittest import mock
 
@@ -144,7 +145,7 @@ class Month(unittest.TestCase):
             if step in releases:
                 spec = {"model": "copy", "version": releases[step], "from": f"{root}/in/{{date}}/", "write": "replace"}
                 for job, destination in jobs.items():
-                    node.apply("Job", job, spec | destination)
+                    node.apply("Job", job, spec | destination | ({"maxErrors": 1} if job in tables else {}))
             date = f"2026-11-{day:02}"
             rows = untidy_rows(draw, day) if step else tidy_rows(draw, day)
             file_format = FORMATS[(seed + step + 3) % len(FORMATS)]
@@ -235,11 +236,12 @@ class Cases(unittest.TestCase):
         line = json.dumps({"a": 1.5, "n": 1, "padding": "x" * 1000}) + "\n"
         for last in (2.0, 2.5):
             source = text_file("sampled.ndjson", line * 2000 + json.dumps({"a": 1.5, "n": last}))
-            self.score(source, f"{lake}/sampled/", fails=last == 2.5)
+            self.score(source, f"{lake}/sampled/", "--write", "append", fails=last == 2.5)
         self.assertEqual(sum(read_delta(lake / "sampled")["n"].to_pylist()), 2003)
         source = text_file("sampled.ndjson", line * 2000 + '{"a": 2.5, "n": 2.5}\n{"a": 3.5, "n": 4.0}\n')
-        self.assertIn("cannot hold", self.score(source, f"{lake}/sampled/", "--where", "a > 2", fails=True))
-        self.assertNotIn("could not be scored", self.score(source, f"{lake}/sampled/", "--where", "a > 3"))
+        command = (source, f"{lake}/sampled/", "--write", "append", "--where")
+        self.assertIn("cannot hold", self.score(*command, "a > 2", fails=True))
+        self.assertNotIn("could not be scored", self.score(*command, "a > 3"))
         self.assertEqual(sum(read_delta(lake / "sampled")["n"].to_pylist()), 2007)
 
     def test_a_float32_is_compared_with_a_literal_as_in_duckdb(self):
@@ -267,7 +269,7 @@ class Cases(unittest.TestCase):
         expected = {"a": 1.5, "n": 1, "score": 7.5, "predicted_score": 1.5}
         self.assertEqual(pq.read_table(lake / "names/day=1").to_pylist(), [expected])
         deltalake.write_deltalake(lake / "names-table", pq.read_table(lake / "names/day=0"))
-        self.assertIn("both have 'score'", self.score(source, f"{lake}/names-table/", fails=True))
+        self.assertIn("both have 'score'", self.score(source, f"{lake}/names-table/", "--write", "append", fails=True))
         self.score(text_file("names.csv", "a,N\n2.5,3\n"), f"{lake}/names/day=2/")
         self.assertEqual(pq.read_table(lake / "names/day=2").to_pylist(), [{"a": 2.5, "N": 3, "score": 2.5}])
 
@@ -360,10 +362,10 @@ class Cases(unittest.TestCase):
     def test_a_numeric_identifier_keeps_its_digits(self):
         postgres.ask("CREATE TABLE accounts (id numeric(20), a numeric, n numeric)")
         postgres.ask("INSERT INTO accounts VALUES (7, 1 / 3.0, 1), (12345678901234567891, 2, 2), (NULL, 3, 3)")
-        self.assertIn("loses digits of column 'a',", self.score("db://pg/accounts", lake / "accounts.parquet"))
+        self.assertNotIn("warning", self.score("db://pg/accounts", lake / "accounts.parquet"))
         rows = pq.read_table(lake / "accounts.parquet")
         self.assertEqual(rows["id"].to_pylist(), [7, 12345678901234567891, None])
-        self.assertEqual((rows["a"].to_pylist(), rows["n"].type), ([1 / 3, 2, 3], pa.float64()))
+        self.assertEqual((rows["a"].to_pylist(), rows["n"].type), ([Decimal("0." + "3" * 20), 2, 3], pa.float64()))
 
     def test_flags_and_integers_replace_each_other_in_postgresql(self):
         for text in ("a,flag,n\n1.5,true,0\n", "a,flag,n\n2.5,0,\n"):
@@ -372,19 +374,22 @@ class Cases(unittest.TestCase):
         self.score(lake / "flags.parquet", "db://pg/flags", "--write", "append")
         self.assertEqual(postgres.ask("SELECT flag, n FROM flags ORDER BY a"), [(True, 0), (False, None), (True, 1)])
 
-    def test_a_job_warns_of_a_key_that_appears_too_late(self):
+    def test_a_key_that_appears_too_late_fails_a_job_that_would_keep_it(self):
         for number in range(20):
             row = {"a": 1.5, f"private{number}": 1}
             text_file(f"keys-in/2026-12-01/{number}.ndjson", json.dumps(row) + "\n")
         self.declare("keys", f"{lake}/keys/")
-        warning = run_jobs(["keys"], "2026-12-01")["keys"]["warning"]
-        self.assertIn("too late to become columns", warning)
-        self.assertNotIn("private", warning)
+        error = run_jobs(["keys"], "2026-12-01")["keys"]["error"]
+        self.assertRegex(error, "too late to become a column.*`keep`")
+        self.assertNotIn("private", error)
+        self.declare("keys", f"{lake}/keys/", keep=["a"])
+        self.assertEqual(run_jobs(["keys"], "2026-12-01")["keys"]["rows"], 20)
 
     def test_a_nested_key_of_a_later_file_is_named(self):
         for key in "xy":
             text_file(f"nested-in/{key}.ndjson", json.dumps({"a": 1.5, "user": {key: 1}}) + "\n")
-        self.assertIn("are left out: user.y;", self.score(lake / "nested-in", lake / "nested-out.ndjson"))
+        refusal = self.score(lake / "nested-in", lake / "nested-out.ndjson", fails=True)
+        self.assertIn("the field 'user.y' first appears too late", refusal)
 
     def test_a_run_between_databases_has_its_warning(self):
         postgres.ask("CREATE TABLE wider AS SELECT 1.5::real AS a, 7 AS private")
@@ -396,7 +401,7 @@ class Cases(unittest.TestCase):
         lite = sqlite3.connect(lake / "lite.db")
         self.addCleanup(lite.close)
         for name, query in [("pg", postgres.ask), ("lite", lambda sql: lite.execute(sql).fetchall())]:
-            self.declare(name, f"db://{name}/bad/dt={{date}}", keep=["id"])
+            self.declare(name, f"db://{name}/bad/dt={{date}}", keep=["id"], maxErrors=1)
             for day, value in [(1, "x"), (2, "x"), (1, "2.5"), (2, "x")]:
                 self.run_day(name, day, f"id,a\n1,1.5\n2,{value}\n")
             self.assertEqual(query("SELECT partition FROM bad_bad_rows"), [("dt=2026-12-02",)])
@@ -425,7 +430,7 @@ class Cases(unittest.TestCase):
             self.score(lake / f"{name}.parquet", lake / f"{name}-out.parquet")
             (row,) = pq.read_table(lake / f"{name}-out.parquet").to_pylist()
             self.assertEqual((row["ts"], row["all"]), (expected, [expected]))
-            self.score(lake / f"{name}.parquet", f"{lake}/ntz/", "--format", "delta")
+            self.score(lake / f"{name}.parquet", f"{lake}/ntz/", "--format", "delta", "--write", "append")
             self.score(lake / f"{name}.parquet", "db://pg/ntz", "--write", "append")
         self.assertEqual(read_delta(lake / "ntz")["ts"].to_pylist(), [local] * 2)
         self.assertEqual(postgres.ask("SELECT ts FROM ntz"), [(local,)] * 2)
@@ -443,7 +448,7 @@ class Cases(unittest.TestCase):
     def test_a_padded_partition_value_fits_an_integer(self):
         deltalake.write_deltalake(lake / "padded", pa.table({"month": [12], "score": [0.5]}), partition_by=["month"])
         text_file("padded-in/month=03/rows.csv", "a\n1.5\n")
-        self.score(f"{lake}/padded-in/month=3/", f"{lake}/padded/")
+        self.score(f"{lake}/padded-in/month=3/", f"{lake}/padded/", "--write", "append")
         self.assertEqual(sorted(read_delta(lake / "padded")["month"].to_pylist()), [3, 12])
 
     def test_new_files_are_scored_once_into_the_dated_folders_of_a_bucket(self):

@@ -131,5 +131,5 @@ class Destinations(DatabaseTest):
     def test_a_run_that_fails_midway_leaves_no_table(self):
         lines = [f"{row},0.5" for row in range(60_000)] + ["60000,word"]
         (self.folder / "late.csv").write_text("\n".join(["id,a", *lines]))
-        self.score("late.csv", "db://pg/late", "--max-errors", "0", code=1)
+        self.score("late.csv", "db://pg/late", code=1)
         self.assertEqual(self.postgres.psql("SELECT to_regclass('late')"), "\n")

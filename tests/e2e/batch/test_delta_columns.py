@@ -1,10 +1,10 @@
-"""A Delta source has only its schema's columns, and a model's floats are rounded into DECIMAL columns."""
+"""Delta tables as sources and destinations: their columns and types, repeated runs, and `onlyNew`."""
 
 import json
 import random
 import tempfile
 import unittest
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime
 from decimal import ROUND_HALF_UP, Decimal
 from pathlib import Path
 
@@ -106,3 +106,80 @@ class DeltaColumns(unittest.TestCase):
         self.assert_all(score("double", "extended.parquet", "extended", "--format", "delta"))
         expected = {"x": 1.0, "id": bytes(range(16)), "owner": {"id": bytes(range(16))}, "vector": [1.0, 2.0]}
         self.assertEqual(read("extended").to_pylist(), 2 * [expected | {"score": 1.0}])
+
+    def test_partition_columns_keep_their_declared_types(self):
+        rows = pa.table({"x": [1.0, 2.0], "shop": ["9", "10"], "day": [date(2026, 1, 2)] * 2})
+        deltalake.write_deltalake(lake / "shops", rows, partition_by=["shop", "day"])
+        self.assert_all(score("double", "shops", "shop-scores", "--where", "shop > '5'"))
+        expected = {"x": 1.0, "shop": "9", "day": date(2026, 1, 2), "score": 1.0}
+        self.assertEqual(pq.read_table(lake / "shop-scores").to_pylist(), 2 * [expected])
+
+    def test_a_repeated_run_adds_rows_only_if_it_is_told_to(self):
+        pq.write_table(pa.table({"x": [1.0]}), lake / "one.parquet")
+        command = ("run", "double", "--from", lake / "one.parquet", "--partition-by", "dt", "--to")
+        node.run(*command, f"{lake}/repeated/dt=1/")
+        node.run(*command, f"{lake}/repeated/dt=2/", "--on-cluster")
+        repeated = [node.attempt(*command, f"{lake}/repeated/dt=1/", *where) for where in ([], ["--on-cluster"])]
+        self.assert_all(repeated, "the partition already exists; --write append adds to it")
+        node.run(*command, f"{lake}/repeated/dt=1/", "--write", "append")
+        self.assertEqual(sorted(map(int, read("repeated")["dt"].to_pylist())), [1, 1, 2])
+
+
+class OnlyNew(unittest.TestCase):
+    def begin(self, name):
+        """Declares a job, and lets it score two files."""
+        self.name, self.rows = name, 0
+        self.spec = {"model": "double", "from": f"{lake}/{name}/", "to": f"{lake}/{name}-out/", "format": "delta"}
+        node.apply("Job", name, self.spec | {"onlyNew": True})
+        self.write()
+        self.write()
+        self.assert_each_row_is_scored_once()
+
+    def table(self):
+        return deltalake.DeltaTable(lake / self.name)
+
+    def write(self, mode="append"):
+        rows = pa.table({"id": range(self.rows, self.rows + 5), "x": [1.5] * 5})
+        deltalake.write_deltalake(lake / self.name, rows, mode=mode)
+        self.rows += 5
+
+    def assert_each_row_is_scored_once(self):
+        node.run("job", "run", self.name, "--wait")
+        self.scored = sorted(read(f"{self.name}-out")["id"].to_pylist())
+        self.assertEqual(self.scored, list(range(self.rows)), [it["operation"] for it in self.table().history()])
+
+    def test_seeded_histories_of_appends_compactions_deletions_and_runs(self):
+        for seed in range(4):
+            with self.subTest(seed=seed):
+                draw = random.Random(seed)
+                self.begin(f"history-{seed}")
+                for _ in range(4):
+                    for change in draw.choices(["append", "compact", "delete"], k=draw.randint(1, 5)):
+                        if change == "append":
+                            self.write()
+                        elif change == "compact":
+                            self.table().optimize.compact()
+                        else:
+                            self.table().delete(f"id = {draw.choice(self.scored)}")
+                    self.assert_each_row_is_scored_once()
+                self.write("overwrite")
+                self.assert_each_row_is_scored_once()
+
+    def test_a_run_that_cannot_tell_the_new_rows_fails_with_advice_that_works(self):
+        def update():
+            self.table().update(new_values={"x": 2.5}, predicate="id = 1")
+
+        def vacuum():
+            self.write()
+            self.table().optimize.compact()
+            self.table().vacuum(retention_hours=0, enforce_retention_duration=False, dry_run=False)
+
+        for change, reason in [(update, "its version 2 has changed rows that were scored"), (vacuum, "was vacuumed")]:
+            with self.subTest(change.__name__):
+                self.begin(change.__name__)
+                change()
+                failed = node.attempt("job", "run", self.name, "--wait")
+                self.assertEqual((failed.returncode, read(f"{self.name}-out").num_rows), (1, 10))
+                self.assertRegex(" ".join(failed.stderr.split()), f"{reason}.*`write: replace`, and without `onlyNew`")
+                node.apply("Job", self.name, self.spec | {"write": "replace"})
+                self.assert_each_row_is_scored_once()

@@ -9,6 +9,8 @@ from pathlib import Path
 from urllib.parse import quote
 
 import pandas as pd
+import pytest
+from stores import Postgres
 from sum_model import sum_of
 
 from node import Node, eventually
@@ -16,14 +18,18 @@ from node import Node, eventually
 ROWS = 100
 
 
-class JobRuns(unittest.TestCase):
+class JobTest(unittest.TestCase):
+    @classmethod
+    def node_flags(cls):
+        return []
+
     @classmethod
     def setUpClass(cls):
         cls.lake = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-job-runs-")))
         for day in (26, 27):
             cls.write(f"2026-12-{day}")
         (cls.lake / "sum.onnx").write_bytes(sum_of("a", "b"))
-        cls.node = Node("--job-places", str(cls.lake))
+        cls.node = Node("--job-places", str(cls.lake), *cls.node_flags())
         cls.addClassCleanup(cls.node.stop)
         eventually("the newest features are on", lambda: cls.node.attempt("get", "rankings").returncode == 0)
         cls.declare_model("sum")
@@ -65,6 +71,8 @@ class JobRuns(unittest.TestCase):
 
         return eventually("the job has a next run", find)[1]
 
+
+class JobRuns(JobTest):
     def test_a_schedule_is_due_on_the_days_of_cron(self):
         # The year 2086 starts on a Tuesday.
         first_days = [
@@ -84,9 +92,28 @@ class JobRuns(unittest.TestCase):
                 self.assertEqual(self.next_run(f"days-{number}"), f"2086-01-{expected:02}T03:00:00Z")
 
     def test_a_name_in_the_wrong_field_of_a_schedule_is_refused(self):
-        for schedule, name in ("0 3 * FRI *", "FRI"), ("0 3 mon * *", "MON"), ("0 0 3 * * MAR", "MAR"):
-            with self.subTest(schedule), self.assertRaisesRegex(AssertionError, f"has {name} in the wrong field"):
+        for schedule in "0 3 * FRI *", "0 3 mon * *", "0 0 3 * * MAR", "0 3 * * SUN6":
+            with self.subTest(schedule), self.assertRaisesRegex(AssertionError, "must be a cron expression"):
                 self.declare("misplaced", schedule=schedule)
+
+    def test_a_schedule_that_misleads_is_refused_with_advice_that_works(self):
+        # The first Monday of 2086 is 7 January.
+        for number, (schedule, advice, corrected, day) in enumerate(
+            [
+                ("0 0 3 * * * 2020", "correct its year", "0 0 3 * * * 2086", 1),
+                ("0 0 3 */2 * MON 2086", "such as 1-31/2", "0 0 3 1-31/2 * MON 2086", 1),
+                ("0 0 3 */2 * MON 2086", r"as in \+MON", "0 0 3 */2 * +MON 2086", 7),
+                ("0 0 3 ? * 2 2086", "such as MON", "0 0 3 ? * MON 2086", 7),
+            ]
+        ):
+            with self.subTest(corrected):
+                with self.assertRaisesRegex(AssertionError, f"spec.schedule.*{advice}"):
+                    self.declare("misleading", schedule=schedule)
+                automation = {"when": {"schedule": schedule}, "do": {"webhook": {"url": {"env": "UNUSED"}}}}
+                with self.assertRaisesRegex(AssertionError, f"when.schedule.*{advice}"):
+                    self.node.apply("Automation", "misleading", automation)
+                self.declare(f"corrected-{number}", schedule=corrected)
+                self.assertEqual(self.next_run(f"corrected-{number}"), f"2086-01-{day:02}T03:00:00Z")
 
     def test_a_repeated_request_joins_its_run_and_a_failed_run_is_tried_again(self):
         self.declare("daily")
@@ -130,8 +157,9 @@ class JobRuns(unittest.TestCase):
         self.declare("stuck", to="/not/a/place/", write="replace")
         self.assertIn("{date}", self.start("stuck", **{"for": "2026-12-26", "runId": "a"})[1]["warning"])
         self.start("stuck", runId="b")
-        self.declare("unfilled", to="/not/a/place/", where="day = '{date}'")
-        self.assertIn("placeholders: true", self.start("unfilled", **{"for": "2026-12-26"})[1]["warning"])
+        undated = {"from": f"{self.lake}/in/*/*.parquet", "where": "day = '{date}'", "placeholders": False}
+        self.declare("unfilled", to="/not/a/place/", **undated)
+        self.assertIn("the same rows for every date", self.start("unfilled", **{"for": "2026-12-26"})[1]["warning"])
         for _ in range(2):
             status, _, text = self.node.post("/v1/jobs/stuck/runs/b/cancel", {})
             self.assertEqual((status, json.loads(text)["state"]), (200, "cancelled"))
@@ -148,7 +176,7 @@ class JobRuns(unittest.TestCase):
         )
         labels = {"from": str(self.lake / "truth.parquet"), "column": "truth", "by": "id"}
         self.declare_model("logged", capture={}, passThrough=["id"], quality={"labels": labels, "task": "regression"})
-        of_day = {"from": f"{self.lake}/in/*/*.parquet", "where": "day = '{date}'", "placeholders": True}
+        of_day = {"from": f"{self.lake}/in/*/*.parquet", "where": "day = '{date}'"}
         self.declare("rerun", model="logged", capture=True, keep=["id"], timeZone="Asia/Tokyo", **of_day)
         times = ("2026-12-26", "2026-12-27", "2026-12-26T09:00:00+09:00")
         runs = [self.start("rerun", **{"for": time})[1]["id"] for time in times]
@@ -165,6 +193,41 @@ class JobRuns(unittest.TestCase):
         drift = self.node.attempt("drift", "logged", *reference)
         self.assertIn(f"{2 * ROWS} ", drift.stdout, drift.stderr)
         self.assertNotIn(f"{3 * ROWS} ", drift.stdout)
+
+
+@pytest.mark.long
+class BadRows(JobTest):
+    @classmethod
+    def node_flags(cls):
+        cls.postgres = Postgres()
+        cls.addClassCleanup(cls.postgres.stop)
+        return ["--databases", f"pg={cls.postgres.describe(cls.lake / 'pg.toml')}"]
+
+    def test_a_run_names_its_first_bad_rows_and_the_place_that_has_them_all(self):
+        source = self.lake / "untidy.csv"
+        source.write_text("a,b\n" + "1,2\n" * 20 + "much,2\n" * 4)
+        first = [
+            f"{source}, line {line}, column 'a': the value does not fit the model's input" for line in (22, 23, 24)
+        ]
+        for job, to in {
+            "to-folder": {},
+            "to-partition": {"to": f"{self.lake}/dated/dt={{date}}/", "partitionBy": ["dt"]},
+            "to-database": {"to": "db://pg/scores"},
+        }.items():
+            with self.subTest(job):
+                self.declare(job, maxErrors=4, keep=[], **{"from": source}, **to)
+                done = self.node.attempt("job", "run", job, "--for", "2026-12-26", "--wait")
+                [run] = self.get(f"{job}/runs")[1]["runs"]
+                self.assertEqual((run["state"], run["badRows"], run["firstBadRows"]), ("done", 4, first))
+                place = run["badRowsAt"]
+                if place.startswith("db://pg/"):
+                    bad_rows = self.postgres.ask(f"TABLE {place.removeprefix('db://pg/')}")
+                else:
+                    bad_rows = [line for file in Path(place).iterdir() for line in file.read_text().splitlines()]
+                self.assertEqual(["much" in str(row) for row in bad_rows], [True] * 4)
+                self.assertIn(f"{place}, the first: {first[0]}", " ".join((done.stdout + done.stderr).split()))
+                described = " ".join(self.node.run("describe", "job", job).split())
+                self.assertIn(" ".join(["its bad rows are in", place, *first]), described)
 
 
 if __name__ == "__main__":

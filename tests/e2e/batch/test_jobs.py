@@ -291,6 +291,35 @@ class Databases(unittest.TestCase):
         self.assertEqual(postgres.ask("SELECT count(*), count(DISTINCT id) FROM shaky"), [(3000, 3000)])
 
 
+class BadRows(unittest.TestCase):
+    def test_one_fails_the_run_unless_it_is_allowed_and_status_names_a_job_that_would_fail(self):
+        first.serve("echo", "v1", onnx_file.identity([("x", "y", "INT64", [-1])]))
+        spec = {"model": "echo", "from": f"{folder}/untidy.csv", "to": f"{folder}/untidy/", "write": "replace"}
+        spec["schedule"] = "0 3 29 2 *"
+        scored = lambda: pyarrow.parquet.read_table(folder / "untidy")["y"].to_pylist()
+
+        def findings():
+            found = json.loads(first.attempt("status", "-o", "json").stdout)["findings"]
+            return {one["signal"]: one["why"] for one in found if "untidy" in json.dumps(one)}
+
+        (folder / "untidy.csv").write_text("id,x\na,1\nb,2\n")
+        declare("untidy", **spec)
+        first.run("job", "run", "untidy", "--wait")
+        (folder / "untidy.csv").write_text("id,x\na,3\nb,\n")
+        failed = " ".join(first.attempt("job", "run", "untidy", "--wait").stderr.split())
+        self.assertIn("untidy.csv, line 3, column 'x': the value does not fit the model's input", failed)
+        self.assertIn("Nothing was written. To skip up to 100 such rows, set `maxErrors: 100`", failed)
+        self.assertEqual((scored(), list(findings())), ([1, 2], ["jobFailed"]))
+
+        declare("untidy", maxErrors=100, **spec)
+        first.run("job", "run", "untidy", "--wait")
+        self.assertEqual((scored(), findings()), ([3], {}))
+        declare("untidy", **spec)
+        self.assertIn("would now fail it; correct them, or set `maxErrors: 1000`", findings()["jobHasBadRows"])
+        declare("untidy", maxErrors=1000, **spec)
+        self.assertEqual(findings(), {})
+
+
 class BadDays(unittest.TestCase):
     def answers(self, name):
         found = sorted((folder / name).glob("part-*.parquet"))
@@ -303,7 +332,7 @@ class BadDays(unittest.TestCase):
             (folder / f"sales/{month}.csv").write_text("id^a^b\n" + f"{month}^1,5^-9\n" + f"{month + 3}^?^2\n")
         said = {"delimiter": "^", "decimal": ",", "missing": "-9"}
         places = {"from": f"{folder}/sales/", "to": f"{folder}/sums/"}
-        declare("sums", model="sums", keep=["id"], csv=said, format="ndjson", **places)
+        declare("sums", model="sums", keep=["id"], map={"X": ["a", "b"]}, csv=said, format="ndjson", **places)
         first.run("job", "run", "sums", "--wait")
         lines = [line for part in (folder / "sums").glob("part-*") for line in part.read_text().splitlines()]
         answers = {row["id"]: row["y"] for row in map(json.loads, lines)}
@@ -323,7 +352,7 @@ class BadDays(unittest.TestCase):
         pyarrow.parquet.write_table(table.set_column(1, "pixels", values), folder / "light/a.parquet")
         (folder / "capture.yaml").write_text("{apiVersion: starling/v1, kind: Capture, metadata: {name: crashing}, spec: {}}")
         first.run("apply", "-f", folder / "capture.yaml")
-        said = run("crashing", "--from", folder / "light", "--to", f"{folder}/dark/", "--capture")
+        said = run("crashing", "--from", folder / "light", "--to", f"{folder}/dark/", "--capture", "--max-errors", 2)
         self.assertIn("done, 598 rows", said)
         logged = "SELECT count(*), count(DISTINCT kept.id), count(DISTINCT decision) FROM crashing"
         self.assertEqual(second.run("query", logged, "-o", "csv").split()[-1], "598,598,598")

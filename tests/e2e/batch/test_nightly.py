@@ -102,7 +102,7 @@ class EmptyDays(unittest.TestCase):
             "parquet": {"to": f"{lake}/{job}/"},
         }[destination]
         spec = {"model": model, "from": f"{lake}/days/{{date}}/", "keep": ["id"], "write": "replace"}
-        node.apply("Job", job, spec | to)
+        node.apply("Job", job, spec | to | ({} if destination == "partition" else {"allowEmpty": True}))
         total = 0
         for day, rows in [(self.EMPTY, 0), (self.FULL, 2), (self.EMPTY, 0), (self.MIXED, 2)]:
             run(job, day)
@@ -118,6 +118,30 @@ class EmptyDays(unittest.TestCase):
     def test_a_classifier_keeps_a_column_for_each_class(self):
         node.serve("classes", "v1", zip_map("fraud", "ok"))
         self.check("classes", ["p_fraud", "p_ok"], "partition")
+
+    @pytest.mark.long
+    def test_a_run_without_rows_empties_a_destination_only_if_that_is_allowed(self):
+        node.serve("emptying", "v1", sum_of("amount"))
+        postgres.psql("CREATE TABLE nobody (id text, amount real)")
+        empty_file, empty_table = {"from": f"{lake}/days/{self.EMPTY}/"}, {"from": "db://pg/nobody"}
+        empty_query = {"from": "db://pg", "query": "TABLE nobody"}
+        for job, to, read, no_rows in [
+            ("files", {"to": f"{lake}/files/"}, lambda: pq.read_table(lake / "files"), {"where": "amount < 0"}),
+            ("all", {"to": f"{lake}/all/", "format": "delta"}, lambda: delta("all"), empty_query),
+            ("dated", {"to": f"{lake}/dated/dt=1/", "partitionBy": ["dt"]}, lambda: delta("dated"), empty_table),
+            ("loaded", {"to": "db://pg/loaded"}, lambda: postgres.ask("TABLE loaded"), empty_file),
+            ("copied", {"to": "db://pg/copied"}, lambda: postgres.ask("TABLE copied"), empty_table),
+        ]:
+            with self.subTest(job):
+                spec = {"model": "emptying", "from": f"{lake}/days/{self.FULL}/", "write": "replace", **to}
+                node.apply("Job", job, spec)
+                run(job)
+                node.apply("Job", job, spec | no_rows)
+                self.assertIn("`allowEmpty: true` in a job", run(job, code=1))
+                self.assertEqual(len(read()), 2)
+                node.apply("Job", job, spec | no_rows | {"allowEmpty": True})
+                run(job)
+                self.assertEqual(len(read()), 0)
 
     @pytest.mark.long
     def test_each_kind_of_model_and_destination(self):
@@ -200,6 +224,7 @@ class OwnTables(unittest.TestCase):
             ("eventTime", "scheduled", {}),
             ("outputs", {"a": "b"}, topics),
             ("timeOffset", "-1d", topics),
+            ("allowEmpty", True, topics),
         ]:
             self.assertIn(f"spec.{field}", refusal(**{field: value}, **others))
 
@@ -263,6 +288,21 @@ class PassThrough(unittest.TestCase):
 
 
 class Dates(unittest.TestCase):
+    @pytest.mark.long
+    def test_sql_gets_the_date_and_keeps_its_own_braces(self):
+        node.serve("braces", "v1", sum_of("a"))
+        postgres.psql("""CREATE TABLE tagged (a real, day date, tags text[], extra jsonb); INSERT INTO tagged VALUES
+            (1, '2026-12-01', '{vip}', '{}'), (2, '2026-12-02', '{vip}', '{}'), (3, '2026-12-01', '{}', '{"date": 1}')""")
+        spec = {"model": "braces", "from": "db://pg", "to": f"{lake}/braces/", "write": "replace", "keep": []}
+        for condition, fields, expected in [
+            ("day = '{date}' AND tags @> '{vip}'", {}, 1),
+            ("extra #>> '{date}' = '1'", {"placeholders": False}, 3),
+        ]:
+            node.apply("Job", "braces", spec | fields | {"query": f"SELECT a FROM tagged WHERE {condition}"})
+            run("braces", "2026-12-01")
+            self.assertEqual(pq.read_table(lake / "braces").to_pylist(), [{"score": expected}])
+        self.assertIn("spec.where", refusal(where="tags @> '{vip}'", placeholders=True))
+
     def test_an_offset_names_an_earlier_day_or_month(self):
         node.serve("offset", "v1", sum_of("a"))
         spec = {"model": "offset", "from": write("one.csv", "a\n1\n"), "write": "replace", "timeZone": "Europe/Berlin"}

@@ -318,8 +318,7 @@ class SqliteTypes(unittest.TestCase):
         done = score("db://lite", lake / "imported.parquet", "--query", query)
         self.assertEqual(done.returncode, 0, done.stderr)
         rows = pq.read_table(lake / "imported.parquet").to_pylist()
-        self.assertEqual(rows[1], {"id": 1, "a": "12345678.9", "score": 12345679})
-        self.assertIn("the query has several columns of one name", done.stderr)
+        self.assertEqual(rows[1], {"id": 1, "a": "12345678.9", "id_2": 1, "score": 12345679})
 
     def test_a_long_integer_keeps_its_digits_among_fractions(self):
         query = "SELECT 1 AS a, 9007199254740993 AS n UNION ALL SELECT 2, 0.5"
@@ -395,7 +394,7 @@ class Runs(unittest.TestCase):
     @pytest.mark.long
     def test_a_date_filter_that_selects_nothing_removes_no_rows(self):
         root, rows = table("filtered"), rows_file("filtered.csv", f"id,a,dt\nc,3.5,{DAYS[0]}\n")
-        of_day = {"where": "dt = '{date}'", "placeholders": True, "write": "replace"}
+        of_day = {"where": "dt = '{date}'", "write": "replace"}
         node.apply("Job", "filtered", {"model": "sum", "from": rows, "to": f"{root}/dt={{date}}/", **of_day})
         self.assertEqual([self.run_for("filtered", day)["state"] for day in DAYS], ["done", "failed", "done"])
         self.assertEqual(sorted(deltalake.DeltaTable(root).to_pandas().id), ["b", "c"])

@@ -3,6 +3,7 @@
 import contextlib
 import sqlite3
 from datetime import date, timedelta
+from decimal import Decimal
 
 import duckdb
 import onnx_file
@@ -36,11 +37,36 @@ class OlderDriver(Sweep, DatabaseTest):
 
 
 class Cases(DatabaseTest):
-    def test_a_kept_matrix_warns_and_one_that_feeds_the_model_does_not(self):
+    def test_a_kept_matrix_fails_the_run_and_one_that_feeds_the_model_does_not(self):
         self.postgres.psql("CREATE TABLE matrices AS SELECT 1 AS id, ARRAY[[1, 2], [3, 4]]::real[] AS x")
         (self.folder / "matrix.onnx").write_bytes(onnx_file.identity([("x", "y", "FP32", [-1, 4])]))
-        self.assertIn("dimensions of column 'x'", self.score("db://pg/matrices", "all.parquet", model="matrix.onnx"))
+        messages = self.score("db://pg/matrices", "all.parquet", model="matrix.onnx", code=2)
+        self.assertRegex(messages, "dimensions of column 'x'.*::text .*`keep`")
+        query = ("--query", "SELECT x, x::text AS kept FROM matrices", "--keep", "kept")
+        self.score("db://pg", "text.parquet", *query, model="matrix.onnx")
+        self.assertEqual(pq.read_table(self.folder / "text.parquet")["kept"].to_pylist(), ["{{1,2},{3,4}}"])
         self.assertNotIn("warning", self.score("db://pg/matrices", "id.parquet", "--keep", "id", model="matrix.onnx"))
+
+    def test_numbers_keep_their_digits_and_a_statement_runs_once(self):
+        exact, huge = "12345678901234567.89", "1" + "0" * 40 + ".5"
+        self.postgres.psql(f"""CREATE TABLE ledger (a numeric, exact numeric, huge numeric);
+            INSERT INTO ledger VALUES (0.1, 1, 1), (2, {exact}, {huge})""")
+        query = "WITH taken AS (DELETE FROM ledger RETURNING *) SELECT * FROM taken ORDER BY a"
+        self.assertNotIn("warning", self.score("db://pg", "ledger.parquet", "--query", query))
+        found = pq.read_table(self.folder / "ledger.parquet").drop_columns("score").to_pydict()
+        self.assertEqual(found, {"a": [0.1, 2], "exact": [1, Decimal(exact)], "huge": ["1", huge]})
+
+    def test_an_average_fills_a_float_column_once_it_is_cast(self):
+        self.postgres.psql("CREATE TABLE means (mean float8, score real)")
+        query = "SELECT 1::real AS a, avg(x){} AS mean FROM (VALUES (0), (0), (1)) AS t (x)"
+        command = ("db://pg", "db://pg/means", "--keep", "mean", "--write", "append", "--query")
+        self.assertIn("to float8 in the query", self.score(*command, query.format(""), code=2))
+        self.score(*command, query.format("::float8"))
+        self.assertEqual(self.postgres.ask("SELECT mean FROM means"), [(1 / 3,)])
+
+    def test_repeated_names_are_numbered(self):
+        self.score("db://pg", "twice.csv", "--query", "SELECT 1 AS id, 2 AS id, 0.5::real AS a")
+        self.assertEqual((self.folder / "twice.csv").read_text(), "id,id_2,a,score\n1,2,0.5,0.5\n")
 
     def test_a_column_in_its_text_form_feeds_no_input_that_does_not_name_it(self):
         self.postgres.psql("CREATE TABLE visits AS SELECT 'hello' AS note, '192.0.2.1'::inet AS host")

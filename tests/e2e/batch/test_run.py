@@ -131,7 +131,6 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
         saved = {
             "marked": self.text.encode("utf-8-sig"),
             "utf16": self.text.encode("utf-16"),
-            "utf16 without a mark": self.text.encode("utf-16-le"),
             "windows": self.text.replace("\n", "\r\n").encode(),
             "european": european.encode(),
             "tabs": self.text.replace(",", "\t").encode(),
@@ -140,7 +139,8 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
             "titled by a spreadsheet": ("Customers;;;;\n;;;;\n" + european).encode(),
             "with empty rows": gaps.encode(),
             "with spaces": self.text.replace(",", ", ").encode(),
-            "with a total": (self.text + "Total,107000,180000.5,,\n,,,,\n").encode(),
+            "with a total": (self.text + f"Total,{table.tenure.sum()},{table.fee.sum():.1f},,\n,,,,\nSource: CRM\n").encode(),
+            "joined": ("".join(lines[:9]) + lines[0] + "".join(lines[9:])).encode(),
             "packed": gzip.compress(self.text.encode()),
         }
         for name, content in saved.items():
@@ -148,6 +148,13 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
                 (folder / "saved.csv").write_bytes(content)
                 answers, _ = run("churn.onnx", "--from", "saved.csv", "--to", "-", "--keep", "customer_id")
                 self.assertEqual(answers, self.expected)
+
+    def test_utf_16_without_a_mark_is_refused_with_its_name(self):
+        arguments = ["churn.onnx", "--from", "unmarked.csv", "--to", "-", "--keep", "customer_id"]
+        for encoding in ("utf-16le", "utf-16be"):
+            (folder / "unmarked.csv").write_bytes(self.text.encode(encoding))
+            self.assertIn(f"--csv encoding={encoding}", run(*arguments, code=2)[1])
+            self.assertEqual(run(*arguments, "--csv", f"encoding={encoding}")[0], self.expected)
 
     def test_rows_come_from_standard_input_and_from_json_lines(self):
         # A shell names a pipe for `<(…)`.
@@ -178,7 +185,7 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
     def test_what_is_no_table_is_named(self):
         for content, reason in [
             (b"PK\x03\x04....", "the workbook cannot be read"),
-            ("name,fee\n\u015e\u0131,5\n".encode("cp1254"), "line 2 is neither UTF-8 nor UTF-16; if the file was saved on Windows, try --csv encoding="),
+            ("name,fee\n\u015e\u0131,5\n".encode("cp1254"), "line 2 is not UTF-8; name its encoding, as in --csv encoding="),
             (b"[1, 2]", "the file is a JSON list, but not of objects"),
             (b'[{"customer_id": 1},', "its JSON list has no end"),
             (b"", "it is empty"),
@@ -221,9 +228,9 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
         many = "x,zip\n" + "1.5,12345\n" * 120_000 + "2.5,02139\n"
         answered, _ = self.answers({"1.csv": many}, "--keep", "zip,x")
         self.assertEqual(answered[-1], ["02139", "2.5"])
-        files = {f"{number:02}.csv": "x,zip\n1,12345\n" for number in range(17)} | {"99.csv": "x,zip\n1,02139\n"}
+        files = {f"{number:02}.csv": "x,zip\n1,12345\n" for number in range(18)} | {"08.csv": "x,zip\n1,02139\n"}
         answered, remarks = self.answers(files, "--keep", "zip,x")
-        self.assertEqual((len(answered), answered[-1]), (18, ["02139", "1"]), remarks)
+        self.assertEqual((len(answered), answered[8]), (18, ["02139", "1"]), remarks)
 
     def test_files_of_one_run_have_one_decimal_mark(self):
         answered, _ = self.answers({"1.csv": "x;n\n1.234,5;a\n", "2.csv": "x;n\n1.234;b\n"}, "--keep", "n,x")
@@ -261,7 +268,7 @@ class BadRows(unittest.TestCase):
         lines[3] = lines[3].replace(",", ",,", 1)
         lines[5] = "1004,,12.5,month,00001\n"
         (folder / "some.csv").write_text("".join(lines[:11]))
-        _, remarks = run("churn.onnx", "--from", "some.csv", "--to", "some.parquet")
+        _, remarks = run("churn.onnx", "--from", "some.csv", "--to", "some.parquet", "--max-errors", "2")
         self.assertIn("2 rows could not be scored. They are in some.parquet.bad-rows.ndjson. The first: ", remarks)
         self.assertEqual(len(pandas.read_parquet(folder / "some.parquet")), 8)
         lines = (folder / "some.parquet.bad-rows.ndjson").read_text().splitlines()
@@ -270,6 +277,32 @@ class BadRows(unittest.TestCase):
         self.assertEqual(bad[0]["reason"], "the row has 6 values, and there are 5 columns")
         self.assertEqual(bad[1]["reason"], "the value is missing, and INT64 cannot represent missing values")
         self.assertEqual(bad[1]["values"]["fee"], 12.5)
+
+    def test_one_fails_the_run_and_the_earlier_output_stays_until_it_is_allowed(self):
+        (folder / "one-bad.csv").write_text("customer_id,tenure,fee,contract\n1,5,2.5,month\n2,,2.5,month\n")
+        (folder / "earlier.csv").write_text("customer_id\n7\n")
+        arguments = ["churn.onnx", "--from", "one-bad.csv", "--keep", "customer_id"]
+        _, remarks = run(*arguments, "--to", "earlier.csv", code=1)
+        self.assertRegex(remarks, "one-bad.csv, line 3, column 'tenure': .* Nothing was written")
+        self.assertEqual((folder / "earlier.csv").read_text(), "customer_id\n7\n")
+        advice = remarks.split("`")[-2].split()
+        self.assertEqual(advice, ["--max-errors", "100"])
+        run(*arguments, "--to", "earlier.csv", *advice)
+        self.assertEqual(list(pandas.read_csv(folder / "earlier.csv").customer_id), [1])
+
+        for allowance, code in [([], 1), (advice, 0)]:
+            shown, remarks = run(*arguments, "--dry-run", *allowance, code=code)
+            self.assertRegex(shown, r"\| 1 .* (leaves|stays) ")
+            self.assertIn("1 of these rows could not be scored. The first: one-bad.csv, line 3", remarks)
+
+    def test_a_pipe_of_json_lines_ends_at_the_first_that_is_not_allowed(self):
+        rows = [{"id": number, "tenure": tenure, "fee": 2.5, "contract": "month"} for number, tenure in enumerate([1, "x", 2, "y", 3])]
+        text = "".join(json.dumps(row) + "\n" for row in rows).encode()
+        arguments = ["churn.onnx", "--from", "-", "--to", "-", "--format", "ndjson", "--keep", "id"]
+        for allowance, code, ids in [([], 1, [0]), (["--max-errors", 1], 1, [0, 2]), (["--max-errors", 2], 0, [0, 2, 4])]:
+            answers, remarks = run(*arguments, *allowance, text=text, code=code)
+            self.assertEqual([json.loads(line)["id"] for line in answers.splitlines()], ids)
+            self.assertEqual(("line 2: " in remarks, "set `--max-errors 100`" in remarks), (True, code == 1), remarks)
 
     def test_too_many_end_the_work_and_nothing_is_written(self):
         rows = "customer_id,tenure,fee,contract\n" + "1,,2.5,month\n" * 5
@@ -360,7 +393,8 @@ class Sinks(unittest.TestCase):
     def test_a_delta_table_is_what_its_own_library_reads(self):
         arguments = ["churn.onnx", "--from", "customers.csv", "--to", "delta", "--keep", "customer_id"]
         run(*arguments, "--format", "delta")
-        run(*arguments)
+        self.assertIn("--write append adds to it", run(*arguments, code=2)[1])
+        run(*arguments, "--write", "append")
         scores = deltalake.DeltaTable(folder / "delta").to_pyarrow_table(engine="datafusion").to_pandas()
         self.assertEqual(len(scores), 2 * exports.ROWS)
         self.assertEqual(sorted(set(scores.customer_id)), list(table.customer_id))
@@ -376,6 +410,31 @@ class Sinks(unittest.TestCase):
         files = sorted(os.listdir(folder / "scores"))
         self.assertEqual((files[0], len(files)), ("_SUCCESS", 2))
         self.assertEqual(len(pandas.read_parquet(folder / "scores")), exports.ROWS)
+
+
+class NoRows(unittest.TestCase):
+    def test_a_run_without_rows_empties_a_destination_only_if_that_is_allowed(self):
+        table[:2].to_csv(folder / "two.csv", index=False)
+        table[:0].to_csv(folder / "header.csv", index=False)
+        table[:0].to_parquet(folder / "none.parquet")
+        delta = lambda path: deltalake.DeltaTable(str(path).split("/dt=")[0]).to_pyarrow_dataset().to_table()
+        replace = ["--write", "replace"]
+        for to, flags, read, no_rows in [
+            ("emptied.csv", [], pandas.read_csv, ["header.csv"]),
+            ("emptied.parquet", [], pandas.read_parquet, ["two.csv", "--where", "tenure < 0"]),
+            ("emptied-folder/", replace, pandas.read_parquet, ["none.parquet"]),
+            ("emptied-table/", [*replace, "--format", "delta"], delta, ["two.csv", "--query", "SELECT * FROM input LIMIT 0"]),
+            ("emptied-dates/dt=1/", [*replace, "--partition-by", "dt"], delta, ["none.parquet", "--where", "tenure > 0"]),
+        ]:
+            with self.subTest(to):
+                arguments = ["churn.onnx", "--to", to, "--keep", "customer_id", *flags, "--from"]
+                run(*arguments, "two.csv")
+                self.assertIn("To empty it, use --allow-empty", run(*arguments, *no_rows, code=2)[1])
+                self.assertEqual(len(read(folder / to)), 2)
+                run(*arguments, *no_rows, "--allow-empty")
+                # Now there is nothing to remove.
+                run(*arguments, *no_rows)
+                self.assertEqual(len(read(folder / to)), 0)
 
 
 class BesideANode(unittest.TestCase):
