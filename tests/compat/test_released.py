@@ -122,6 +122,10 @@ class Released(unittest.TestCase):
             self.texts_rankers_and_named_runs_are_there(node, expected)
         if "hashed" in expected:
             self.a_hashed_field_is_found_by_its_value(node, expected["hashed"])
+        if expected.get("commit", "").startswith("88d54233a"):
+            findings = json.loads(node.attempt("status", "-o", "json").stdout)["findings"]
+            [why] = (one["why"] for one in findings if one["signal"] == "invalidSchedule")
+            self.assertRegex(why, r"such as 1-31/2.*It still runs")
 
     def a_hashed_field_is_found_by_its_value(self, node, hashed):
         """Stored since 88d54233a."""
