@@ -88,12 +88,12 @@ class WithGpus(unittest.TestCase):
         file.write_text("".join(json.dumps({"x": row}) + "\n" for row in rows))
         return file
 
-    def job(self, node, rows, model="m"):
+    def job(self, node, rows, model="m", **spec):
         """Returns the finished command, and the rows that the job has written."""
         output = Path(tempfile.mkdtemp(dir=self.folder))
         places = {"from": self.table(rows), "to": f"{output}/", "format": "ndjson", "write": "append"}
         name = f"j{len(list(self.folder.iterdir()))}"
-        node.apply("Job", name, {"model": model, **places})
+        node.apply("Job", name, {"model": model, **places, **spec})
         done = node.attempt("job", "run", name, "--wait")
         lines = [line for file in sorted(output.glob("*.ndjson")) for line in file.read_text().splitlines()]
         return done, list(map(json.loads, lines))
@@ -401,7 +401,7 @@ class PythonModels(WithGpus):
         for name, flags in {"single": [], "batched": ["--max-batch", "4"]}.items():
             with self.subTest(name):
                 self.serve(name, *flags)
-                done, scored = self.job(self.server, rows, name)
+                done, scored = self.job(self.server, rows, name, maxErrors=2)
                 self.assertEqual([row["y"] for row in scored], [6, 8, 10, 12, 14], done.stderr)
 
     @pytest.mark.long

@@ -83,13 +83,19 @@ class InputFiles(unittest.TestCase):
 
     def test_files_are_read_as_windows_saves_them(self):
         (folder / "churn.onnx").write_bytes(CHURN)
-        for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"):
+        for encoding in ("utf-8", "utf-8-sig", "utf-16"):
             row = folder / "saved.json"
             row.write_bytes('{"tenure": 12,\r\n "contract": "jährlich"}\r\n'.encode(encoding))
             answer = json.loads(node.run("predict", "churn", "--input", row))
             self.assertEqual(answer["outputs"], {"months": [[12]], "kind": [["jährlich"]]}, encoding)
             (folder / "saved.yaml").write_bytes(MANIFEST.replace("\n", "\r\n").encode(encoding))
             self.assertIn("bought", node.run("apply", "--dry-run", "-f", folder / "saved.yaml"), encoding)
+
+    def test_a_manifest_in_another_encoding_is_refused(self):
+        for encoding in ("utf-16-le", "utf-16-be", "cp1252"):
+            (folder / "other.yaml").write_bytes(f"{MANIFEST}# Größe\n".encode(encoding))
+            done = node.attempt("apply", "--dry-run", "-f", folder / "other.yaml")
+            self.assertEqual((done.returncode, "save it as UTF-8" in done.stderr), (2, True), done.stderr)
 
     def test_the_rest_port_is_recognised(self):
         command = [BINARY, "--server", node.rest, "predict", "log", "--input", written("one.json", [[1]])]

@@ -319,7 +319,7 @@ class BatchPredictionsTest(unittest.TestCase):
         lines = [f"{x},secret-{x},{x},0.5,c{x},{x if x % 2 else ''},other\n" for x in range(40)]
         (folder / "in.csv").write_text("x,ssn,a,b,customer,shop,unused\n" + "".join(lines) + "bad,s,1,1,c,1,o\n")
         spec = {"model": "batch", "from": f"{folder}/in.csv", "to": f"{folder}/out/", "write": "replace"}
-        spec |= {"keep": ["customer", "shop"], "map": {"pair": ["a", "b"]}, "format": "csv"}
+        spec |= {"keep": ["customer", "shop"], "map": {"pair": ["a", "b"]}, "format": "csv", "maxErrors": 1}
 
         def run(**fields):
             apply("Job", "nightly", spec | fields)

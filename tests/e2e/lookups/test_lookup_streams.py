@@ -82,7 +82,8 @@ class Streams(unittest.TestCase):
         node.apply("Model", "strict", {"inputs": {"income": {"lookup": "strict"}}})
         ids = [f"{'new' if number % 20 == 7 else 'old'}-{number}" for number in range(200)]
         lines = "".join(json.dumps({"customer_id": one, "age": 1}) + "\n" for one in ids)
-        done = node.attempt("run", "strict", "--from", "-", "--to", "-", "--format", "ndjson", text=lines)
+        piped = ("--from", "-", "--to", "-", "--format", "ndjson")
+        done = node.attempt("run", "strict", *piped, "--max-errors", 10, text=lines)
         self.assertEqual([json.loads(line)["score"] for line in done.stdout.splitlines()], [501] * 190)
         self.assertEqual(done.stderr.count("input 'income' has no default"), 10)
         self.assertEqual(sorted(one for one in asked if one != "c-17"), sorted(ids))

@@ -288,7 +288,7 @@ class Requests(LookupTest):
 
     def test_a_stream_looks_up_and_a_batch_job_suggests_a_join(self):
         lines = '{"customer_id": "c-17"}\n{"customer_id": "nobody"}\n{"customer_id": 18}\n'
-        said = succeed(command("run", "churn", *PIPE, text=lines))
+        said = succeed(command("run", "churn", *PIPE, "--max-errors", "1", text=lines))
         self.assertEqual([json.loads(line)["score"] for line in said.splitlines() if line[0] == "{"], [541, 22])
         self.assertIn("line 2: lookup 'customers'", said)
         (folder / "ids.csv").write_text("customer_id,age\nc-17,1\n")

@@ -227,6 +227,9 @@ class Joins(Case):
         found = measure("prices", labels)
         self.assertEqual((found["labels"]["too_early"], found["labeled"]), (90, 0))
         self.assertIn("read as UTC; `labels.timeZone` sets it", found["notes"])
+        del csv["encoding"]
+        with self.assertRaisesRegex(AssertionError, "line 1 is not UTF-8; name its encoding.*`csv.encoding`"):
+            measure("prices", labels)
 
     def test_every_label_is_accounted_for(self):
         serve("counted", ["id"], echo("amount"))

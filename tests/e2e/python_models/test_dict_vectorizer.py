@@ -106,7 +106,7 @@ class Records(NativeTest):
             return self.node.attempt("run", folder, "--from", files, "--to", self.folder / "late.csv")
 
         rows = [{"plan": "pro", "km": 2.5}, {"plan": "pro"}]
-        done = run([rows[1:]] * 19 + [rows])
+        done = run([rows[1:]] * 10 + [rows] + [rows[1:]] * 9)
         self.assertNotEqual(done.returncode, 0)
         self.assertIn("input 'km' first appears too late", done.stderr)
         done = run([rows] * 20)

@@ -249,10 +249,24 @@ class Outputs(unittest.TestCase):
         status, answer = predict("values", {"input": 6.0})
         self.assertEqual((status, "'dict' cannot be sent: object" in answer["error"]), (500, True), answer)
 
-    def test_a_table_names_the_fields_that_it_has_no_column_for(self):
-        rows, said = scored("texts", "text\nHELP\nin Rome\n")
+    def test_a_field_without_a_column_fails_the_run(self):
+        rows, _ = scored("texts", "text\nhelp\nin Rome\n")
         self.assertEqual([row.get("city") for row in rows], [None, "Rome"])
-        self.assertIn('sample did not produce them: "warning"', said)
+        rows, said = scored("texts", "text\nHELP\nin Rome\n")
+        self.assertEqual(rows, [])
+        self.assertRegex(said, 'error: .*sample did not produce them: "warning"; add a row to the sample')
+
+    @pytest.mark.long
+    def test_a_job_may_leave_out_such_a_field_by_naming_its_outputs(self):
+        (folder / "cities.csv").write_text("text\nHELP\nin Rome\n")
+        spec = {"model": "texts", "from": folder / "cities.csv", "to": f"{folder}/cities/", "format": "csv"}
+        first.apply("Job", "cities", spec)
+        failed = first.attempt("job", "run", "cities", "--wait")
+        self.assertIn("choose the columns with `outputs`", " ".join(failed.stderr.split()))
+        first.apply("Job", "cities", spec | {"outputs": {"city": "city"}})
+        first.run("job", "run", "cities", "--wait")
+        [written] = (folder / "cities").glob("*.csv")
+        self.assertEqual(written.read_text(), "text,city\nHELP,\nin Rome,Rome\n")
 
     @pytest.mark.long
     def test_callers_in_one_batch_get_their_own_results_from_code_that_sorts(self):
@@ -293,7 +307,7 @@ class Failures(unittest.TestCase):
     def test_a_declined_request_has_the_status_and_the_message_of_the_model(self):
         for node in (first, second):
             self.assertEqual(predict("loans", {"age": 16}, node), (422, {"error": "applicants must be adults"}))
-        rows, said = scored("loans", "age\n40\n16\n50\n")
+        rows, said = scored("loans", "age\n40\n16\n50\n", "--max-errors", 1)
         self.assertEqual([row["age"] for row in rows], [40, 50])
         self.assertIn("applicants must be adults", said)
         eventually("they are counted", lambda: "v1: 2 of " in first.run("describe", "model", "loans"))

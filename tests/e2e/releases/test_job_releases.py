@@ -87,6 +87,23 @@ class JobReleases(unittest.TestCase):
         logged = self.node.query("SELECT version, count(*) AS n FROM good GROUP BY version ORDER BY version")
         self.assertEqual(logged, [{"version": "v1", "n": 2000}, {"version": "v2", "n": 2000}])
 
+    def test_runs_use_the_stable_version_at_every_step_and_after_a_rollback(self):
+        def assert_stable():
+            self.node.run("job", "run", "steady", "--wait")
+            self.assertEqual(list(pd.read_parquet(self.folder / "steady").score), [0, -1])
+            local = self.node.run("run", "steady", "--from", self.folder / "steady.csv", "--to", "-")
+            self.assertEqual(local.split()[-1], "1,1,-1.0")
+
+        self.nightly("steady", self.onnx("score = Neg(a)"), rows=2)
+        steps = [{"weight": "50%", "pause": "1h"}, {"weight": "100%", "pause": "1h"}]
+        self.template("steady", [], {"canary": {"steps": steps}})
+        self.node.run("release", "steady", self.onnx("score = Abs(a)"), "--template", "steady")
+        for route, command in [("v2=50%", "promote"), ("v2=100%", "abort")]:
+            eventually(route, lambda route=route: route in self.node.run("get", "models", "steady"))
+            assert_stable()
+            self.node.run("rollout", command, "steady-v2")
+        assert_stable()
+
     def test_a_release_before_the_first_run_asks_for_a_run(self):
         self.node.serve("early", "v1", self.onnx("score = Neg(a)"))
         self.node.apply("Model", "early", {"capture": {}})
@@ -181,6 +198,10 @@ class JobReleases(unittest.TestCase):
         eventually(
             "the gate passes", lambda: "quality gate has passed" in self.node.run("rollout", "history", "labelled-v2")
         )
+        eventually("the candidate is promoted", lambda: "promoted" in self.status("labelled").split("next")[0])
+        self.node.run("job", "run", "labelled", "--wait")
+        runs = json.loads(self.node.ask("GET", "/v1/jobs/labelled/runs")[2])["runs"]
+        self.assertEqual([run["version"] for run in runs], ["v2", "v1", "v1"])
 
     @pytest.mark.long
     def test_a_replay_that_cannot_run_is_an_obstacle(self):

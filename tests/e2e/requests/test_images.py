@@ -63,7 +63,7 @@ class ImagesTest(unittest.TestCase):
         self.assertIn("input 'pixels' is FP32 [-1, 64], and an image file needs a BYTES input", response["error"])
 
     def test_a_folder_becomes_rows_with_paths_and_a_broken_file_costs_only_its_row(self):
-        command = [BINARY, "run", "model", "--from", "photos/", "--to", "scores.csv"]
+        command = [BINARY, "run", "model", "--from", "photos/", "--to", "scores.csv", "--max-errors", "1"]
         environment = {"ORT_DYLIB_PATH": str(FETCHED_RUNTIME), **os.environ}
         done = subprocess.run(
             command, cwd=self.folder, env=environment, capture_output=True, text=True, timeout=HANG_SECONDS, check=False

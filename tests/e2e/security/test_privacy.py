@@ -453,6 +453,12 @@ class JobErrors(unittest.TestCase):
         # A run that succeeds stores which columns feed the model.
         done = run("succeeds", f"{MARK}-d", "{}\nother\n", {"model": "text"})
         self.assertEqual(done.returncode, 0, done.stderr)
+        # It also stores where its bad rows are, as does a run that fails for one.
+        untidy = "age,income\n" + "40,10\n" * 20 + "41,{}\n"
+        for job, allowed in {"skips": 1, "stops": 0}.items():
+            done = run(job, f"{MARK}-{job}", untidy, {"model": "named", "maxErrors": allowed})
+            self.assertEqual(done.returncode, 1 - allowed, done.stderr)
+            self.assertIn(f"{job}.csv, line 22, column 'income'", node.run("get", "jobs", job, "-o", "json"))
 
         node.run("cluster", "backup", lake / "backup.tar")
         stored = {**files(node.data), "backup": text_of((lake / "backup.tar").read_bytes())}

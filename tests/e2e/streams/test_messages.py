@@ -92,7 +92,7 @@ class Messages(unittest.TestCase):
         return [json.loads(text) for status, _, text in answers if status == 200]
 
     def in_batches(self, rows, sizes):
-        lines, answers = Lines(self, "untidy", "--keep", "number"), []
+        lines, answers = Lines(self, "untidy", "--keep", "number", "--max-errors", str(MESSAGES)), []
         while rows:
             size = next(sizes)
             answers, rows = answers + lines.score(rows[:size]), rows[size:]

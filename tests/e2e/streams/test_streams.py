@@ -247,7 +247,7 @@ class Streams(unittest.TestCase):
                 process.stdin.flush()
                 self.assertEqual(json.loads(process.stdout.readline())["id"], number)
             said, remarks = process.communicate(b"nonsense\n", timeout=HANG_SECONDS)
-            self.assertEqual((process.returncode, said), (0, b""))
+            self.assertEqual((process.returncode, said), (1, b""))
             self.assertIn(b"line 4: the message is not a JSON object", remarks)
 
     def test_a_process_that_was_asleep_for_too_long_answers_nothing_twice(self):
