@@ -428,13 +428,16 @@ class NoRows(unittest.TestCase):
         ]:
             with self.subTest(to):
                 arguments = ["churn.onnx", "--to", to, "--keep", "customer_id", *flags, "--from"]
+                # A new destination has nothing to lose.
+                run(*arguments, *no_rows)
                 run(*arguments, "two.csv")
                 self.assertIn("To empty it, use --allow-empty", run(*arguments, *no_rows, code=2)[1])
                 self.assertEqual(len(read(folder / to)), 2)
                 run(*arguments, *no_rows, "--allow-empty")
-                # Now there is nothing to remove.
-                run(*arguments, *no_rows)
                 self.assertEqual(len(read(folder / to)), 0)
+        # Nor has an empty file.
+        for to in ("emptied.csv", "emptied.parquet"):
+            run("churn.onnx", "--from", "header.csv", "--to", to)
 
 
 class BesideANode(unittest.TestCase):

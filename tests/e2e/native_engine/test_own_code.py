@@ -348,7 +348,8 @@ class Kinds(Case):
         self.node.run("model", "compile", folder, "-o", file)
         rows = pd.concat([SAMPLE, SAMPLE[:1].assign(visits=-1)])
         np.testing.assert_allclose(
-            self.scored(file, rows, "--quarantine", self.folder / "bad.ndjson")["output"], predict(SAMPLE)
+            self.scored(file, rows, "--max-errors", "1", "--quarantine", self.folder / "bad.ndjson")["output"],
+            predict(SAMPLE),
         )
 
     def test_ci_and_compare_give_real_rows_to_both_engines(self):

@@ -154,9 +154,14 @@ class WithoutPickles(ChainTest):
         self.assertEqual(bad[0], 400)
         self.assertIn("step 'table.onnx': ", bad[1]["error"])
         self.assertEqual(
-            self.run_locally(steps, self.matrix_file([[1], [500], [3]]), "--quarantine", self.files / "bad.ndjson")[
-                "y"
-            ],
+            self.run_locally(
+                steps,
+                self.matrix_file([[1], [500], [3]]),
+                "--max-errors",
+                "1",
+                "--quarantine",
+                self.files / "bad.ndjson",
+            )["y"],
             [2, 6],
         )
 
@@ -283,7 +288,7 @@ class WithPickles(ChainTest):
             self.assert_close(self.answer(self.name, TABLE), {"y": through(self.net, steps.transform(TABLE))})
         TABLE[:3].assign(age=[501, *TABLE.age[1:3]]).to_csv(table := self.folder / "halved.csv", index=False)
         model = [self.files, "--steps", "model.pkl,net.onnx", "--engine", "native"]
-        scored = self.run_locally(model, table, "--quarantine", self.folder / "old.ndjson")
+        scored = self.run_locally(model, table, "--max-errors", "1", "--quarantine", self.folder / "old.ndjson")
         self.assert_close(scored, {"y": through(self.net, steps.transform(TABLE[1:3]))})
         self.assertIn("the native engine and Python agree on 3 rows", self.node.run("ci", *model, "--requests", table))
 

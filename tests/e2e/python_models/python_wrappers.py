@@ -174,7 +174,7 @@ class WrapperTest(python_matrix.WarmNode):
         """Only the row with a gap must be rejected, with CatBoost's message. Returns the other rows and answers."""
         is_whole, bad = rows.zone.notna().to_numpy(), self.folder / f"{model.name}-bad.ndjson"
         expected = {name: values[is_whole] for name, values in expected.items()}
-        python_matrix.assert_same(self.scored(model, rows, "--quarantine", bad), expected)
+        python_matrix.assert_same(self.scored(model, rows, "--max-errors", "1", "--quarantine", bad), expected)
         [rejected] = bad.read_text().splitlines()
         self.assertIn("cat_features must be integer or string", rejected)
         return rows[is_whole], expected

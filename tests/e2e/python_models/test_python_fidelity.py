@@ -440,7 +440,14 @@ class Fidelity(python_matrix.WarmNode):
     @pytest.mark.long
     def test_a_row_that_raises_costs_only_that_row(self):
         model = examples.write_code(self.folder / "raises", RAISES)
-        scored = self.scored(model, pd.DataFrame({"items": [1, 2, 0, 3]}), "--quarantine", self.folder / "bad.ndjson")
+        scored = self.scored(
+            model,
+            pd.DataFrame({"items": [1, 2, 0, 3]}),
+            "--max-errors",
+            "1",
+            "--quarantine",
+            self.folder / "bad.ndjson",
+        )
         self.assertEqual(scored, {"each": [12, 6, 4], "packed": ["a\0"] * 3})
         self.assertIn("ZeroDivisionError", (self.folder / "bad.ndjson").read_text())
 
