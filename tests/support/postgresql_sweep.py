@@ -14,7 +14,6 @@ from sum_model import sum_of
 from node import BINARY, HANG_SECONDS
 
 OWN_TYPES = """
-CREATE EXTENSION IF NOT EXISTS vector;
 CREATE TYPE mood AS ENUM ('NULL', 'say "hi"', 'größe');
 CREATE DOMAIN fee AS money;
 CREATE DOMAIN small_fee AS fee;
@@ -162,7 +161,8 @@ class Sweep:
         binary = [it.name for it in schema if "binary" in str(it.type)]
         self.assertLessEqual(set(binary), {"c_bytea", "a_bytea", "c_stamped", "a_stamped"})
         texts = [name for name in self.types if schema.field(name).type in (pa.string(), pa.string_view())]
-        self.assertLessEqual({"c_inet", "c_interval", "c_int4range", "c_priced", "c_vector", "c_uuid"}, set(texts))
+        self.assertLessEqual({"c_inet", "c_interval", "c_int4range", "c_priced", "c_uuid"}, set(texts))
+        self.assertLessEqual({f"c_{name}" for name in self.extensions}, set(texts))
         self.assertEqual(self.differences("fresh", {name: f't."{name}"::{self.types[name]}' for name in texts}), {})
         kinds = "SELECT pg_typeof(c_own_id), c_small_fee, a_small_fee, c_inet FROM fresh WHERE c_small_fee = 19.99"
         self.assertRegex(self.postgres.psql(kinds), r"^uuid\|19.99\|\[19.99,null,19.99\]\|")

@@ -58,7 +58,7 @@ def stored(table):
 
 
 class ExtensionTypes(Sweep, DatabaseTest):
-    extensions = ("citext", "hstore", "ltree")
+    extensions = ("citext", "hstore", "ltree", "vector")
 
     @classmethod
     def setUpClass(cls):
