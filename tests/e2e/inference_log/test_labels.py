@@ -183,8 +183,8 @@ class LabelsTest(unittest.TestCase):
         self.assertIn("2001", node.run("feedback", "import", folder / "c.json", "--label-only"))
         piped = f"decision;value\n{decisions[3]};1,5\n{decisions[4]};\n"
         done = attempt("feedback", "import", "-", stdin=piped)
-        self.assertEqual(done.returncode, 1)
-        self.assertIn("line 3: invalid: there is no value", done.stderr)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertIn("skipped as empty 1", done.stdout)
         node.run("feedback", "--model", "files", "--request-id", "004", "--success")
         expected = ["0,,yes", "1,,no", "2,2.0,", "3,1.5,", "4,1.0,true", "5,3.0,3", "6,4.0,4"]
         self.assertEqual(labelled("files"), expected)
