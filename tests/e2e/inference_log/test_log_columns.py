@@ -122,7 +122,7 @@ class LogNames(unittest.TestCase):
         sent.executemany("INSERT INTO t VALUES (?, ?, ?, ?, ?)", [list(row.values()) for row in rows])
         for name in self.CHANGED:
             sql = "SELECT count({0}) AS n, min({0}) AS low, max({0}) AS high, count(DISTINCT {0}) AS kinds FROM {1}"
-            expected = [dict(zip(["n", "low", "high", "kinds"], sent.sql(sql.format(name, "t")).fetchone()))]
+            expected = [dict(zip(["n", "low", "high", "kinds"], sent.sql(sql.format(name, "t")).fetchall()[0]))]
             self.assertEqual(self.node.query(sql.format(f"inputs.{name}", model)), expected)
             self.assertEqual(self.node.query(sql.format(f"outputs.{name}2", f"(SELECT * FROM {model})")), expected)
         self.assertEqual(
@@ -321,7 +321,7 @@ class LogNames(unittest.TestCase):
             self.capture("shop", "/v1/models/shop:predict", {"x": 1, "customer_id": "other"})
             self.send("/v1/models/shop:predict", {"x": 2, "customer_id": "C17"})
         logged = lambda: self.node.run("query", "SELECT kept FROM shop", "-o", "csv")
-        self.assertEqual(logged().count("C17"), 2)
+        self.assertEqual(sum("C17" in line for line in logged().splitlines()), 2)
         refused = self.node.attempt("forget", "shop", "--where", "kept.customer_id LIKE 'C%'")
         self.assertIn("kept.customerId", refused.stderr)
         self.node.run("forget", "shop", "--where", "kept.customer_id = 'C17'")
