@@ -1,5 +1,6 @@
 """Modules do not import each other in a cycle, and crates keep their borders. Test code counts too."""
 
+import functools
 import re
 import tempfile
 import tomllib
@@ -42,6 +43,7 @@ def cycles(graph: Graph) -> list[list[str]]:
     return sorted(list(group) for group in groups if group)
 
 
+@functools.cache
 def dependencies(folder: str) -> set[str]:
     """Returns the folders of all our crates that must be compiled for the tests of this one."""
     crates = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["dependencies"]
