@@ -76,7 +76,8 @@ def has_drifted(model, times):
 def joined(model, times, **settings):
     labels = {"from": str(table(times)), "column": "truth", "by": ["shop", "at"], **settings}
     node.apply("Quality", model, {"labels": labels, "score": "output", "task": "regression"})
-    return " ".join(node.run("quality", model).split())
+    done = node.attempt("quality", model)
+    return " ".join((done.stdout + done.stderr).split())
 
 
 class Times(unittest.TestCase):
