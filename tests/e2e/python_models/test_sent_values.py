@@ -198,7 +198,7 @@ class SentValues(unittest.TestCase):
         node.run("model", "push", "replayed", model("changed", code.replace('value.split(",")', "[value]")))
         report = node.run("compare", "replayed", "v1", "v2", "--trust-code")
         self.assertIn(f"the same {len(ACCEPTED)} rows", report)
-        self.assertIn(f"{1 - 2 / len(ACCEPTED):.1%}"[:-1], report)
+        self.assertRegex(report, r"got +2 \(")
 
     @pytest.mark.long
     def test_a_stream_gives_the_same_results(self):
