@@ -90,7 +90,7 @@ class Command(ReleaseTest):
     def test_another_order_a_wider_matrix_and_a_taken_label_are_named(self):
         self.release(self.onnx(shape=(-1, 2)), "--columns", "a,b")
         second = self.onnx("Neg", (-1, 2))
-        self.assert_ends(self.release(second, "--columns", "b,a", "--dry-run"), 0, "another order")
+        self.assert_ends(self.release(second, "--columns", "b,a", "--dry-run"), 0, "from v1: the order of the matrix")
         self.assert_ends(self.release(second, "--label", "v1"), 5, "choose another --label")
         self.assert_ends(self.release(self.onnx("Abs", (-1, 3))), 5, "inherited the columns of the live version")
 
