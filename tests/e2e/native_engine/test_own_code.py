@@ -287,7 +287,7 @@ class Kinds(Case):
     def test_a_branch_that_no_test_row_takes_is_named(self):
         body = "return [0.0 if x % 1000 == 617.25 else p for x, p in zip(rows.x, model.decision_function(rows))]"
         printed = self.assert_function_compiles(body, model=classifier())
-        self.assertIn("only one side of a condition (model.py, line 5)", printed)
+        self.assertIn("only one side of a condition (model.py, line 5)", str(self.node.details(printed.split()[0])))
 
     def test_only_a_few_rows_may_magnify_the_last_digits_of_a_score(self):
         # It adds up twenty terms to give `x` again, apart from rounding.
