@@ -385,11 +385,12 @@ class Cases(unittest.TestCase):
         self.declare("keys", f"{lake}/keys/", keep=["a"])
         self.assertEqual(run_jobs(["keys"], "2026-12-01")["keys"]["rows"], 20)
 
-    def test_a_nested_key_of_a_later_file_is_named(self):
+    def test_a_nested_key_of_a_later_file_is_kept(self):
         for key in "xy":
             text_file(f"nested-in/{key}.ndjson", json.dumps({"a": 1.5, "user": {key: 1}}) + "\n")
-        refusal = self.score(lake / "nested-in", lake / "nested-out.ndjson", fails=True)
-        self.assertIn("the field 'user.y' first appears too late", refusal)
+        self.score(lake / "nested-in", lake / "nested-out.ndjson")
+        users = [json.loads(line)["user"] for line in (lake / "nested-out.ndjson").read_text().splitlines()]
+        self.assertEqual([(user.get("x"), user.get("y")) for user in users], [(1, None), (None, 1)])
 
     def test_a_run_between_databases_has_its_warning(self):
         postgres.ask("CREATE TABLE wider AS SELECT 1.5::real AS a, 7 AS private")

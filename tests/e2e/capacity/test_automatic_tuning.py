@@ -56,7 +56,12 @@ def pipeline(file, trees):
 
 def code(folder, seconds):
     folder.mkdir()
-    lines = ["import time", "sample = [1.0]", f"predict = lambda rows: time.sleep({seconds}) or rows"]
+    lines = [
+        "import time",
+        "stateless = True",
+        "sample = [1.0]",
+        f"predict = lambda rows: time.sleep({seconds}) or rows",
+    ]
     (folder / "model.py").write_text("\n".join(lines))
 
 

@@ -113,9 +113,9 @@ def visits(seed, users=100, length=lambda budget: 30):
 
 
 class RepeatedInputs(unittest.TestCase):
-    def check(self, model, column, as_request=lambda rows: rows, **lists):
+    def check(self, model, column, as_request=lambda rows: rows, flags=(), **lists):
         """Two unchanged periods raise no alarm, and one with doubled budgets does."""
-        drift(model, "--reference", table(pd.concat(visits(0, 1000, **lists))))
+        drift(model, "--reference", table(pd.concat(visits(0, 1000, **lists))), *flags)
         for seed, factor in [(1, 1), (2, 1), (3, 2)]:
             period = from_now()
             for rows in visits(seed, **lists):
@@ -135,7 +135,7 @@ class RepeatedInputs(unittest.TestCase):
     @pytest.mark.long
     def test_a_user_in_a_matrix(self):
         serve("packed", onnx_file.identity([("x", "y", "FP64", [-1, 2])]))
-        self.check("packed", "x[1]", lambda rows: {"x": rows.to_numpy().tolist()})
+        self.check("packed", "x[1]", lambda rows: {"x": rows.to_numpy().tolist()}, ["--map", "budget,price=x"])
 
     @pytest.mark.long
     def test_few_requests_say_nothing_about_users_but_show_a_constant_column(self):
