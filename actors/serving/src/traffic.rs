@@ -19,6 +19,7 @@ pub mod in_use;
 pub mod latency_sketch;
 pub(super) mod ledgers;
 pub(super) mod metrics;
+pub mod non_finite;
 mod queue_cells;
 pub mod request_counts;
 pub mod request_metrics;
@@ -45,6 +46,7 @@ use starling_proto::peer::node_report::Cell as WireCell;
 use super::routing::routing_table::VersionId;
 use super::traffic::in_use::InUse;
 use super::traffic::latency_sketch::LatencySketch;
+use super::traffic::non_finite::NonFinite;
 use crate::fault::Fault;
 use crate::sharded::Sharded;
 
@@ -90,6 +92,8 @@ pub struct TrafficCell {
     /// The part of `latency` from stream rows that were served together. It depends on the number of rows, and so on
     /// the version's weight.
     pub crowded: LatencySketch,
+    /// The successful requests whose response has NaN or infinity.
+    pub non_finite: NonFinite,
 }
 
 /// Counts in a ledger, which must merge exactly in any order.
@@ -145,11 +149,23 @@ impl TrafficCell {
         let version = VersionId { model_id: wire.model_id, ordinal: Ordinal::new(wire.ordinal) };
         let [latency, crowded] = [&wire.latency, &wire.crowded]
             .map(|sketch| sketch.as_ref().map(LatencySketch::from_wire).unwrap_or_default());
+        let non_finite = wire.non_finite.as_ref().map(NonFinite::from_wire).unwrap_or_default();
         let WireCell { epoch, requests, errors, turned_away, refused, declined, defaulted, lacking, .. } =
             *wire;
         (
             CellKey { version, epoch },
-            Self { requests, errors, turned_away, refused, declined, defaulted, lacking, latency, crowded },
+            Self {
+                requests,
+                errors,
+                turned_away,
+                refused,
+                declined,
+                defaulted,
+                lacking,
+                latency,
+                crowded,
+                non_finite,
+            },
         )
     }
 
@@ -180,6 +196,7 @@ impl TrafficCell {
         self.lacking = self.lacking.saturating_add(other.lacking);
         self.latency.merge(&other.latency);
         self.crowded.merge(&other.crowded);
+        self.non_finite.merge(&other.non_finite);
     }
 
     /// The requests counted since `before`, an earlier state of this cell.
@@ -195,6 +212,7 @@ impl TrafficCell {
             lacking: self.lacking.saturating_sub(before.lacking),
             latency: self.latency.without(&before.latency),
             crowded: self.crowded.without(&before.crowded),
+            non_finite: self.non_finite.without(&before.non_finite),
         }
     }
 }
@@ -339,6 +357,7 @@ impl Ledger<TrafficCell> {
             lacking: cell.lacking,
             latency: Some(cell.latency.to_wire()),
             crowded: (cell.crowded.count() > 0).then(|| cell.crowded.to_wire()),
+            non_finite: cell.non_finite.to_wire(),
         };
         self.cells().map(to_wire).collect()
     }
@@ -354,7 +373,7 @@ impl Ledger<TrafficCell> {
 impl TrafficRecorder {
     /// Counts one request. Called once per request, on the node that received it from the client.
     pub fn record(&self, key: CellKey, outcome: RequestOutcome) {
-        self.record_with(key, outcome, LookupOutcome::Complete, false);
+        self.record_with(key, outcome, LookupOutcome::Complete, false, None);
     }
 
     fn record_with(
@@ -363,6 +382,7 @@ impl TrafficRecorder {
         outcome: RequestOutcome,
         lookups: LookupOutcome,
         is_in_stream_batch: bool,
+        non_finite: Option<&NonFinite>,
     ) {
         let mut fresh = self.fresh.local();
         if fresh.len() >= CELLS_MAX && !fresh.contains_key(&key) {
@@ -373,6 +393,9 @@ impl TrafficRecorder {
         cell.count(outcome);
         if is_in_stream_batch && let RequestOutcome::Answered(latency) = outcome {
             cell.crowded.record(latency);
+        }
+        if let Some(non_finite) = non_finite {
+            cell.non_finite.merge(non_finite);
         }
         cell.defaulted += u64::from(lookups == LookupOutcome::Defaulted);
         cell.lacking += u64::from(lookups == LookupOutcome::Lacking);

@@ -22,6 +22,7 @@ pub mod media;
 pub mod missing;
 pub mod names;
 pub mod nested_json;
+pub mod non_finite;
 pub mod packed;
 pub mod python_json;
 pub mod ranks;

@@ -21,6 +21,7 @@ use super::serve::{Inference, InferenceInner, Prediction};
 use crate::context::{RequestContext, RoutingKey};
 use crate::lookups::{FetchedRow, RowGroup};
 use crate::routing::router::Routed;
+use crate::traffic::non_finite;
 use crate::versions::node_response::NodeResponse;
 use crate::versions::request_timer::RequestTimer;
 
@@ -297,6 +298,7 @@ impl Batch<'_> {
     ) -> Vec<(usize, Result<(), InferError>)> {
         let mut recorded = Vec::with_capacity(self.rows.len());
         let mut awaiting_disk = Vec::new();
+        let has_non_finite = non_finite::is_in(&response.response);
         for (index, (Row { routed, context, .. }, index_in_group)) in
             self.rows.iter().zip(self.range.clone()).enumerate()
         {
@@ -307,11 +309,14 @@ impl Batch<'_> {
                 Box::new(NodeResponse::new(by_row.row(index), response.notes.clone(), response.serving_node))
             });
             let request = own_request.as_ref().unwrap_or_else(|| self.group.request.frame());
-            let open = inner.open_record(
+            let mut open = inner.open_record(
                 request,
                 RequestFacts { context, routed, ..facts },
                 self.group.record(index_in_group),
             );
+            if has_non_finite {
+                open.count.scan(&by_row.row(index));
+            }
             let outcome = async move {
                 (index, open.record(latency, Ok(own_answer.as_deref().unwrap_or(response))).await)
             };

@@ -193,6 +193,9 @@ impl Inference {
         let answer = inner.run(request, facts, &mut open.count).await;
         let answer = answer.map_err(|error| record::for_caller(error, context));
         let latency = run.arrived.elapsed();
+        if let Ok(answer) = &answer {
+            open.count.scan(&answer.response);
+        }
         let answer = open.record(latency, answer.as_ref()).await.and(answer);
         inner.respond(answer, latency, context, routed, prepared).await
     }

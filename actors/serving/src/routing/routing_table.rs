@@ -9,7 +9,7 @@ use starling_domain::rollouts::Rollout;
 use starling_domain::routes::fence::{Fence, WhenCutOff};
 use starling_domain::{LogIndex, Model, ModelName, Ordinal, Phase, Route, State, Version, VersionRef};
 use starling_engine::VersionKey;
-use starling_engine::outputs::score::Score;
+use starling_engine::outputs::score::{Purpose, Score, choose_score};
 
 use super::idle_time::idle_time;
 use super::imported_numbers::number_in;
@@ -78,6 +78,8 @@ pub struct RoutedVersion {
     pub schema: Arc<RequestSchema>,
     /// The schema for requests that name this version. Made when it is first asked for.
     pub(crate) pinned_schema: OnceLock<Arc<RequestSchema>>,
+    /// The name of the output that is clearly the score, if there is one.
+    pub(crate) score: Option<String>,
     /// Where the outputs hold the score for ranking; `None` if the model does not rank.
     pub(crate) rank_score: Option<Result<Score, RankScoreError>>,
 }
@@ -137,6 +139,9 @@ impl RoutedModel {
         let mut by_label = HashMap::with_capacity(model.versions.len());
         for version in model.versions.values() {
             let has_idle_time = !idle_time(state, model, version.ordinal).is_zero();
+            let outputs = &version.signature.outputs;
+            let classes = version.classes.as_deref().unwrap_or_default();
+            let score = choose_score(outputs, classes, None, Purpose::Classification { positive: None });
             let routed = Arc::new(RoutedVersion {
                 id: VersionId { model_id: model.id, ordinal: version.ordinal },
                 key: VersionKey { model: model.name.clone(), ordinal: version.ordinal },
@@ -147,12 +152,8 @@ impl RoutedModel {
                 loads_on_demand: has_idle_time && version.phase == Phase::Ready,
                 schema: Arc::clone(&schema),
                 pinned_schema: OnceLock::new(),
-                rank_score: schema.ranking.as_ref().map(|rules| {
-                    rules.served_score_in(
-                        &version.signature.outputs,
-                        version.classes.as_deref().unwrap_or_default(),
-                    )
-                }),
+                score: score.ok().map(|score| outputs[score.output].name.clone()),
+                rank_score: schema.ranking.as_ref().map(|rules| rules.served_score_in(outputs, classes)),
             });
 
             by_label.insert(version.label.as_str().to_owned(), Arc::clone(&routed));

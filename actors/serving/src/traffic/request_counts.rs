@@ -7,10 +7,12 @@
 use std::time::{Duration, Instant};
 
 use starling_engine::InferError;
+use starling_proto::inference::ModelInferResponse;
 
 use super::draw_counts::AssignmentCounts;
 use super::exposure_recorder::ExposureRecorder;
 use super::exposures::RouteEpoch;
+use super::non_finite::NonFinite;
 use super::request_metrics::{RequestMetrics, code_of};
 use super::{CellKey, LookupOutcome, RequestOutcome, TrafficRecorder};
 use crate::deferred_counts::{DeferredCounts, GroupDropped};
@@ -42,22 +44,29 @@ struct EndedRequest {
     lookups: LookupOutcome,
     /// Name of the gRPC code of the response.
     code: &'static str,
+    non_finite: Option<Box<NonFinite>>,
 }
 
 impl RequestCounts {
     pub fn count(&self, routed: &Routed, outcome: RequestOutcome) {
-        self.count_with(routed, outcome, LookupOutcome::Complete);
+        self.count_with(routed, outcome, LookupOutcome::Complete, None);
     }
 
-    fn count_with(&self, routed: &Routed, outcome: RequestOutcome, lookups: LookupOutcome) {
+    fn count_with(
+        &self,
+        routed: &Routed,
+        outcome: RequestOutcome,
+        lookups: LookupOutcome,
+        non_finite: Option<&NonFinite>,
+    ) {
         let version = routed.version.id;
         let epoch = routed.decision.epoch.get();
         let key = CellKey { version, epoch };
         let Some(unit) = routed.decision.arm else {
             // Rollouts do not compare these latencies, so stream batches need not be told apart.
-            return self.directed.record_with(key, outcome, lookups, false);
+            return self.directed.record_with(key, outcome, lookups, false, non_finite);
         };
-        self.drawn.record_with(key, outcome, lookups, routed.is_in_stream_batch);
+        self.drawn.record_with(key, outcome, lookups, routed.is_in_stream_batch, non_finite);
         // A failed request counts too, as a request that earned no reward.
         if routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_assignments) {
             self.assignment_counts.record(&routed.decision);
@@ -79,9 +88,10 @@ impl RequestCounts {
     /// Counts the requests held back for this group, and returns their number.
     pub(crate) fn count_held(&self, group: &str, metrics: &RequestMetrics) -> Result<usize, GroupDropped> {
         let held = self.held.take(group)?;
-        for EndedRequest { routed, ending, lookups, code } in &held {
+        for EndedRequest { routed, ending, lookups, code, non_finite } in &held {
             metrics.ended(&routed.version, *ending, code);
-            self.count_with(routed, *ending, *lookups);
+            metrics.count_non_finite(&routed.version, non_finite.as_deref());
+            self.count_with(routed, *ending, *lookups, non_finite.as_deref());
         }
         Ok(held.len())
     }
@@ -99,6 +109,7 @@ pub(crate) struct CountGuard<'a> {
     lookups: LookupOutcome,
     /// The request's outcome and the name of its gRPC code, once it has ended.
     ending: Option<(RequestOutcome, &'static str)>,
+    non_finite: Option<Box<NonFinite>>,
     is_discarded: bool,
 }
 
@@ -119,6 +130,7 @@ impl<'a> CountGuard<'a> {
             group: None,
             lookups: LookupOutcome::Complete,
             ending: None,
+            non_finite: None,
             is_discarded: false,
         }
     }
@@ -141,6 +153,13 @@ impl<'a> CountGuard<'a> {
         self.ending = self.ending.or_else(|| Some(error.map_or(answered, |error| self.failure(error))));
     }
 
+    /// Looks for NaN and infinity in the response, unless the version has failed and another one has given it.
+    pub(crate) fn scan(&mut self, response: &ModelInferResponse) {
+        if self.ending.is_none() {
+            self.non_finite = NonFinite::find(response, &self.routed.version);
+        }
+    }
+
     pub(crate) fn discard(&mut self) {
         self.is_discarded = true;
     }
@@ -155,15 +174,21 @@ impl<'a> CountGuard<'a> {
 
     fn ended(&self, outcome: RequestOutcome, code: &'static str) {
         if let Some(group) = &self.group {
-            let ended =
-                EndedRequest { routed: self.routed.clone(), ending: outcome, lookups: self.lookups, code };
+            let ended = EndedRequest {
+                routed: self.routed.clone(),
+                ending: outcome,
+                lookups: self.lookups,
+                code,
+                non_finite: self.non_finite.clone(),
+            };
             let is_deferred = self.counts.held.hold(group, ended, 1, Instant::now()).is_none();
             if is_deferred {
                 return;
             }
         }
         self.metrics.ended(&self.routed.version, outcome, code);
-        self.counts.count_with(self.routed, outcome, self.lookups);
+        self.metrics.count_non_finite(&self.routed.version, self.non_finite.as_deref());
+        self.counts.count_with(self.routed, outcome, self.lookups, self.non_finite.as_deref());
     }
 }
 

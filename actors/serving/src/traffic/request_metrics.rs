@@ -20,6 +20,7 @@ use crate::fault::grpc_code;
 use crate::register_metrics::RegisterMetrics;
 use crate::routing::routing_table::{RoutedVersion, RoutingTable, VersionId};
 use crate::traffic::RequestOutcome;
+use crate::traffic::non_finite::NonFinite;
 use crate::traffic::series_end::LastChange;
 
 const CODES: [&str; 9] = [
@@ -55,6 +56,7 @@ pub struct RequestMetrics {
     requests: IntCounterVec,
     durations: HistogramVec,
     retried: IntCounterVec,
+    non_finite: IntCounterVec,
     cut_off: IntCounterVec,
     by_version: ArcSwap<HashMap<VersionId, Arc<VersionMetrics>>>,
     /// Held while series are added or removed, so that no cached handle belongs to a removed series.
@@ -102,6 +104,11 @@ impl RequestMetrics {
                 "starling_retried_on_stable_total",
                 &["model", "version"],
                 "Requests that failed on this version in a rollout and were retried on the stable version",
+            )?,
+            non_finite: registry.counters(
+                "starling_inference_non_finite_total",
+                &["model", "version"],
+                "Successful requests whose score is NaN or infinite",
             )?,
             cut_off: registry.counters(
                 "starling_cut_off_requests_total",
@@ -156,6 +163,14 @@ impl RequestMetrics {
         self.requests.with_label_values(&labels).inc();
     }
 
+    pub(super) fn count_non_finite(&self, version: &RoutedVersion, found: Option<&NonFinite>) {
+        if found.is_some_and(|found| found.scores > 0) {
+            self.non_finite
+                .with_label_values(&[version.key.model.as_str(), version.version.label.as_str()])
+                .inc();
+        }
+    }
+
     /// Counts a request that is sent again to the stable version. The failure itself is counted as usual.
     pub fn retried_on_stable(&self, failed: &RoutedVersion) {
         let labels = [failed.key.model.as_str(), failed.version.label.as_str()];
@@ -200,6 +215,7 @@ impl RequestMetrics {
             }
             let _ = self.durations.remove_label_values(&[model, label]);
             let _ = self.retried.remove_label_values(&[model, label]);
+            let _ = self.non_finite.remove_label_values(&[model, label]);
         }
     }
 

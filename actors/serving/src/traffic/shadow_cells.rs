@@ -297,7 +297,7 @@ impl ShadowRecorder {
     }
 }
 
-fn truncate_name(name: &str) -> &str {
+pub(super) fn truncate_name(name: &str) -> &str {
     &name[..name.floor_char_boundary(NAME_BYTES_MAX)]
 }
 

@@ -101,11 +101,9 @@ fn listed(values: ArrayRef, length: usize, count: usize) -> ArrayRef {
     Arc::new(ListArray::new(field, OffsetBuffer::from_repeated_length(length, count), values, None))
 }
 
-/// Counts the values of a tensor that are NaN or infinite.
+/// The number of values that are NaN or infinite.
 pub fn non_finite_values(output: &Tensor) -> usize {
-    let values =
-        output.element.is_float().then(|| crate::compare::numbers(&elements(output).ok()?)).flatten();
-    values.into_iter().flatten().filter(|value| !value.is_finite()).count()
+    starling_tensors::non_finite::count(output.element, &output.raw)
 }
 
 /// The elements of a tensor as a flat array.
