@@ -6,7 +6,7 @@ use starling_domain::rollouts::spec::{GateTest, RewardKind};
 use starling_resources::duration;
 use starling_statistics::verdict::{Reason, StreakDecision, TestResult, Verdict};
 
-use super::gates::{GateEffect, GateResult, GateWindow, number};
+use super::gates::{Excess, GateEffect, GateResult, GateWindow, number};
 use super::guardrails::GuardrailResult;
 use super::plan::label;
 use super::quality_gate::reason_text;
@@ -102,12 +102,22 @@ impl GateResult {
         } else {
             ""
         };
-        format!("{name}: {}: {verdict}{reason}{}{advice}", finding.numbers(), unmatched.unwrap_or_default())
+        let non_finite = self.non_finite.as_ref().map(|it| {
+            let output =
+                it.output.as_ref().map_or_else(|| "the score".to_owned(), |name| format!("`{name}`"));
+            let unit = if it.responses == 1 { "response" } else { "responses" };
+            format!("; {output} is NaN or infinite in {} {unit}", it.responses)
+        });
+        let details = unmatched.or(non_finite).unwrap_or_default();
+        format!("{name}: {}: {verdict}{reason}{details}{advice}", finding.numbers())
     }
 
     fn name_and_quantity(&self) -> (String, Quantity) {
         let (name, quantity) = match self.gate.test {
-            _ if self.counts_rejections => ("rejected requests", Quantity::RateDifference),
+            _ if self.excess == Some(Excess::Rejections) => ("rejected requests", Quantity::RateDifference),
+            _ if self.excess == Some(Excess::NonFinite) => {
+                ("outputs that are not finite", Quantity::RateDifference)
+            }
             GateTest::ErrorRate { .. } => ("error rate", Quantity::Rate),
             GateTest::ErrorRateDifference { .. } => ("error rate", Quantity::RateDifference),
             GateTest::LatencyRatio { quantile, .. } => {
@@ -268,7 +278,8 @@ mod tests {
             span: GateWindow::Stage,
             effect: GateEffect::Decides,
             uses_earlier_traffic: false,
-            counts_rejections: false,
+            excess: None,
+            non_finite: None,
             is_replayed: false,
             stable: STABLE,
             rewards_are_rates: false,
@@ -290,7 +301,10 @@ mod tests {
         let worse = judged(reward, Verdict::Fail, [-0.04, -0.06, -0.02, -0.01]);
         let lines = [
             judged(errors(), Verdict::Pass, [0.0, 0.0, 0.0094, 0.01]),
-            GateResult { counts_rejections: true, ..judged(errors(), Verdict::Fail, [0.5, 0.3, 0.7, 0.01]) },
+            GateResult {
+                excess: Some(Excess::Rejections),
+                ..judged(errors(), Verdict::Fail, [0.5, 0.3, 0.7, 0.01])
+            },
             GateResult { span: GateWindow::Window, ..more_errors(Verdict::Fail) },
             judged(latency(), Verdict::Pass, [0.93, 0.8, f64::INFINITY, 1.2]),
             GateResult {

@@ -27,6 +27,7 @@ use starling_statistics::{Alpha, Probability};
 
 use super::lookback::LastWindow;
 use super::measures::{Measures, weights_in_force};
+use super::non_finite::Affected;
 use super::quality_gate::{self, QualityProgress};
 
 /// Index of the gate, and the version. The rollout's own gates come first, then those of the stage.
@@ -48,8 +49,10 @@ pub struct GateResult {
     pub effect: GateEffect,
     /// The stable version has no traffic any more, so its earlier traffic was compared.
     pub uses_earlier_traffic: bool,
-    /// The numbers count the requests that the version rejected in excess of the stable version.
-    pub counts_rejections: bool,
+    /// What the numbers count instead of errors, because the version has too many more of it than the stable one.
+    pub excess: Option<Excess>,
+    /// The output whose values that are not finite are among the numbers.
+    pub non_finite: Option<Affected>,
     /// The numbers count the replayed rows of jobs, and not requests.
     pub is_replayed: bool,
     /// The version that this one is compared with.
@@ -62,6 +65,12 @@ pub struct GateResult {
     pub quality: Option<QualityProgress>,
     /// The reason for a verdict on quality, if its numbers do not show it.
     pub reason: Option<VerdictReason>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Excess {
+    Rejections,
+    NonFinite,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,12 +127,19 @@ pub fn judge(
                 }
             };
 
-            // If the version rejects too many requests, that failure replaces the gate's own result.
-            let seen = last_window.map_or(measures, |window| &window.measures);
-            let turned_away = GateInput { measures: seen, ..context }.excess_rejections(gate);
-            let counts_rejections = turned_away.is_some();
-            let judgement = turned_away.unwrap_or(judgement);
-            let span = if counts_rejections && last_window.is_some() { GateWindow::Window } else { span };
+            // Too many rejections, or too much more NaN, replace the gate's own result.
+            let seen =
+                GateInput { measures: last_window.map_or(measures, |window| &window.measures), ..context };
+            let counted = if span == GateWindow::Window { seen } else { context };
+            let (excess, judgement, non_finite) =
+                match (seen.excess_rejections(gate), seen.excess_non_finite(gate)) {
+                    (Some(failure), _) => (Some(Excess::Rejections), failure, None),
+                    (None, Some((failure, affected))) => (Some(Excess::NonFinite), failure, Some(affected)),
+                    (None, None) => {
+                        (None, judgement, error_limit(gate).and_then(|_| counted.non_finite_errors()))
+                    }
+                };
+            let span = if excess.is_some() && last_window.is_some() { GateWindow::Window } else { span };
 
             // Requests or the replay can fail a gate. The replay passes it only while there are few requests.
             let fails_live = judgement.verdict == Verdict::Fail;
@@ -154,7 +170,8 @@ pub fn judge(
                 span,
                 effect,
                 uses_earlier_traffic,
-                counts_rejections,
+                excess,
+                non_finite: if is_replayed { None } else { non_finite },
                 is_replayed,
                 stable: rollout.stable(),
                 rewards_are_rates,
@@ -306,7 +323,27 @@ impl GateInput<'_> {
             let copies = self.measures.copies.get(&self.version);
             return copies.map_or((0, 0), |copies| (copies.errors, copies.compared + copies.errors));
         }
-        errors_of(self.measures.requests.get(&self.version))
+        let (errors, requests) = errors_of(self.measures.requests.get(&self.version));
+        (requests.min(errors + self.non_finite_errors().map_or(0, |it| it.responses)), requests)
+    }
+
+    fn affected_outputs(&self) -> Vec<Affected> {
+        let cell = self.measures.requests.get(&self.version);
+        cell.map(|cell| self.measures.baseline.affected_in(cell)).unwrap_or_default()
+    }
+
+    /// NaN is an error in an output in which the stable version has never had it.
+    fn non_finite_errors(&self) -> Option<Affected> {
+        self.affected_outputs().into_iter().find(|it| it.stable_responses == 0)
+    }
+
+    /// Returns a failure if the version provably has more NaN in an output in which the stable version has some.
+    fn excess_non_finite(&self, gate: &Gate) -> Option<(TestResult, Affected)> {
+        let responses = self.measures.served_count(self.version);
+        self.affected_outputs().into_iter().filter(|it| it.stable_responses > 0).find_map(|it| {
+            let stable = (it.stable_responses, self.measures.baseline.responses);
+            Some((proven_excess(gate, stable, (it.responses, responses))?, it))
+        })
     }
 
     /// Returns a failure if the version provably rejects more requests than the stable one, by more than the
@@ -314,9 +351,6 @@ impl GateInput<'_> {
     /// both versions, but a slow version has more of them. A version with more traffic than the stable one is not
     /// checked, because its higher load could be the cause.
     fn excess_rejections(&self, gate: &Gate) -> Option<TestResult> {
-        let (GateTest::ErrorRate { max } | GateTest::ErrorRateDifference { max }) = gate.test else {
-            return None;
-        };
         let weights = weights_in_force(self.rollout);
         let weight = |version| weights.get(&version).copied().unwrap_or(0);
         if self.is_shadowed() || weight(self.version) > weight(self.rollout.stable()) {
@@ -326,17 +360,7 @@ impl GateInput<'_> {
             let cell = self.measures.requests.get(&version);
             cell.map_or((0, 0), |cell| (cell.turned_away, cell.turned_away + cell.evaluated_requests()))
         };
-        let (stable_rejected, stable_total) = rejections(self.rollout.stable());
-        let (rejected, total) = rejections(self.version);
-        let difference = rate_difference(
-            stable_rejected,
-            stable_total,
-            rejected,
-            total,
-            share(max),
-            &gate_requirements(gate),
-        );
-        (difference.verdict == Verdict::Fail).then_some(difference)
+        proven_excess(gate, rejections(self.rollout.stable()), rejections(self.version))
     }
 
     fn judge(&self, gate: &Gate) -> TestResult {
@@ -443,6 +467,22 @@ impl GateInput<'_> {
             .judge(stable, own, settings.samples_min, &AsymptoticSequence::DEFAULT)
             .unwrap_or_else(|error| TestResult::open(-margin, 0, error))
     }
+}
+
+/// `None` unless the gate limits errors.
+fn error_limit(gate: &Gate) -> Option<PartsPerMillion> {
+    match gate.test {
+        GateTest::ErrorRate { max } | GateTest::ErrorRateDifference { max } => Some(max),
+        _ => None,
+    }
+}
+
+/// Returns a failure if a share exceeds the stable version's by more than an error gate allows. Each pair is a count
+/// and its total.
+fn proven_excess(gate: &Gate, stable: (u64, u64), own: (u64, u64)) -> Option<TestResult> {
+    let max = share(error_limit(gate)?);
+    let difference = rate_difference(stable.0, stable.1, own.0, own.1, max, &gate_requirements(gate));
+    (difference.verdict == Verdict::Fail).then_some(difference)
 }
 
 /// Requirements for gates on rates and rewards.

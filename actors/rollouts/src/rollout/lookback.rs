@@ -123,7 +123,14 @@ impl Counts {
             (*version, before.map_or_else(|| copies.clone(), |before| copies.without(before)))
         });
         let earlier = now.earlier.clone();
-        Measures { requests: requests.collect(), copies: copies.collect(), earlier, ..Measures::default() }
+        let baseline = now.baseline.clone();
+        Measures {
+            requests: requests.collect(),
+            copies: copies.collect(),
+            earlier,
+            baseline,
+            ..Measures::default()
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use starling_domain::rollouts::RolloutEpoch;
 use starling_domain::rollouts::learning::{DECISIONS, PRIMARY, RewardCell, RewardTotals};
 use starling_domain::rollouts::spec::Strategy;
 use starling_domain::rollouts::stages::Stage;
-use starling_domain::{LogTime, Ordinal, Rollout};
+use starling_domain::{LogTime, Model, Ordinal, Rollout};
 use starling_monitoring::inference_log::replay::ReplayCounts;
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::stage_traffic::{CopyCounts, Traffic, stage_epochs};
@@ -19,6 +19,7 @@ use starling_statistics::sums::{ArmSums, Moments, Stratum};
 use super::experiment_analysis::control_first;
 use super::job_replay::Replay;
 use super::missing_rewards::{with_default_rewards, with_default_rewards_by_unit};
+use super::non_finite::Baseline;
 use super::sample_ratio::units_by_arm;
 
 /// [`Measures::earlier`] is filled from the newest epoch backward, until it has this many requests.
@@ -37,6 +38,7 @@ pub struct Measures {
     /// Requests to the stable version from the time when it had the whole route. Other versions are compared
     /// with these once the stable one gets no traffic any more. Empty before that.
     pub earlier: TrafficCell,
+    pub baseline: Baseline,
     /// Rewards for the metrics of the guardrails, by the number of the metric (see [`PRIMARY`]) and version.
     pub guardrails: BTreeMap<(u8, Ordinal), ArmSums>,
     /// Units of an A/B test that got a response, for each stratum. The arms are in the order
@@ -54,8 +56,10 @@ pub(super) fn are_all_ones(rewards: &Moments) -> bool {
 
 impl Measures {
     /// Collects the numbers of a rollout. `now` is the time by the clock of the Raft log.
-    pub fn new(rollout: &Rollout, model_id: u64, traffic: &Traffic, now: LogTime) -> Self {
-        let mut measures = Self::default();
+    pub fn new(rollout: &Rollout, model: &Model, traffic: &Traffic, now: LogTime) -> Self {
+        let model_id = model.id;
+        let mut measures =
+            Self { baseline: Baseline::new(model, rollout.stable(), traffic), ..Self::default() };
         let (first, last) = stage_epochs(rollout);
         for ordinal in rollout.versions() {
             let version = VersionId { model_id, ordinal };

@@ -180,7 +180,7 @@ impl RolloutMetrics {
         // With `missing`, unrewarded predictions get a default after a delay, so the sums change with time alone.
         let counts_missing = rollout.spec.reward().is_some_and(|reward| reward.missing.is_some());
         let has_changed = counts_missing || !newest.ptr_eq(&published.rewards_of);
-        let measures = has_changed.then(|| Measures::new(rollout, model.id, traffic, state.cluster.log_time));
+        let measures = has_changed.then(|| Measures::new(rollout, model, traffic, state.cluster.log_time));
         published.rewards_of = newest;
 
         let weights = weights_in_force(rollout);

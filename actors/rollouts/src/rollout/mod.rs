@@ -23,6 +23,7 @@ pub mod lookback;
 pub mod measures;
 pub mod metrics;
 mod missing_rewards;
+pub mod non_finite;
 pub mod notify;
 pub mod past_plan;
 pub mod plan;

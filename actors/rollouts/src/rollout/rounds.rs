@@ -66,8 +66,7 @@ impl RoundInput<'_> {
         let quality = self.quality.get(&rollout.started_at).cloned().unwrap_or_default();
         let is_replayed = !replayed_jobs(self.state, rollout).is_empty();
         let replay = is_replayed.then(|| self.replays.get(&rollout.started_at).cloned().unwrap_or_default());
-        let measures =
-            Measures { quality, replay, ..Measures::new(rollout, model.id, self.traffic, self.now) };
+        let measures = Measures { quality, replay, ..Measures::new(rollout, model, self.traffic, self.now) };
         let gone = (self.gone)(rollout, model);
         let fence_conditions =
             pending_conditions(self.state.routes.get(model.name.as_str()).map(|route| &**route));

@@ -233,7 +233,12 @@ impl World {
         Measures {
             quality: self.quality.clone(),
             replay: self.replay.clone(),
-            ..Measures::new(&self.rollout(), self.model_id(), &self.traffic, now)
+            ..Measures::new(
+                &self.rollout(),
+                self.cluster.state.models.get("digits").unwrap(),
+                &self.traffic,
+                now,
+            )
         }
     }
 
