@@ -46,7 +46,7 @@ pub struct Boots {
     /// The oldest boot whose rewards are known.
     first: u32,
     current: u32,
-    horizon: Duration,
+    pub(super) horizon: Duration,
     boots: BTreeMap<u32, BootRecord>,
     /// The first boot whose deltas list the decisions that were rewarded. Earlier releases sent only the sums.
     named_since: u32,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use starling_domain::decision::Decision;
 use starling_domain::{Epoch, LogIndex, LogTime, MetricName, Ordinal};
@@ -28,6 +29,11 @@ pub trait ArmLookup: Send + Sync {
     /// Returns the arms whose requests have to be counted periodically, because their rollout has the `missing`
     /// option. `since` is the time of the last count.
     fn counted_arms(&self, since: LogTime) -> Vec<CountedArm>;
+
+    /// The longest `missing.after` of a running experiment.
+    fn longest_wait(&self) -> Duration {
+        Duration::ZERO
+    }
 
     /// Takes a group of requests that were randomly assigned to one arm, and returns the key under which an A/B test
     /// with the `missing` option counts them. Returns `None` if no such test counts them.

@@ -333,6 +333,11 @@ impl<D: FileStore> RewardJournal<D> {
         self.close_if_full()
     }
 
+    /// Lets rewards count for as long as an experiment waits for them, if that is beyond the configured horizon.
+    pub fn extend_horizon(&mut self, longest_wait: Duration) {
+        self.boots.horizon = self.limits.horizon.max(longest_wait);
+    }
+
     /// Records that this boot has made `decided` decisions by `log_time`, from which their age is later derived. Also
     /// writes a checkpoint if one is due, and drops what is too old. Called every few seconds.
     pub fn maintain(&mut self, log_time: LogTime, decided: u64) -> Result<(), SegmentError> {
@@ -347,7 +352,7 @@ impl<D: FileStore> RewardJournal<D> {
         for (boot, last) in self.boots.forget(log_time) {
             self.journal_state.own.rewarded.forget_within_boot(&mut self.disk, boot, last)?;
         }
-        let horizon = self.limits.horizon;
+        let horizon = self.boots.horizon;
         for inheritance in self.journal_state.inherited.values_mut() {
             inheritance.forget_old(&mut self.disk, log_time, horizon)?;
         }
@@ -394,7 +399,7 @@ impl<D: FileStore> RewardJournal<D> {
     /// Makes the next checkpoint close the last segments, if they have been open for long.
     fn roll_if_due(&mut self, log_time: LogTime) {
         let now = log_time.as_micros();
-        let roll_interval_micros = (self.limits.horizon / ROLLS_PER_HORIZON).as_micros() as u64;
+        let roll_interval_micros = (self.boots.horizon / ROLLS_PER_HORIZON).as_micros() as u64;
         let since = *self.open_since.get_or_insert_with(|| self.rolls.last().map_or(now, |roll| roll.at));
         let is_empty = self.journal.end().byte + self.quarantined.end().byte == 0;
         // Lost files are detected by the absence of a checkpoint, so none may be written until the position is known.
@@ -413,7 +418,7 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Removes the segments whose decisions are too old to be rewarded or retracted.
     fn remove_expired(&mut self, log_time: LogTime) -> Result<(), SegmentError> {
-        let oldest = log_time.as_micros().saturating_sub(self.limits.horizon.as_micros() as u64);
+        let oldest = log_time.as_micros().saturating_sub(self.boots.horizon.as_micros() as u64);
         let expired = self.rolls.partition_point(|roll| roll.at < oldest);
         if let Some(roll) = self.rolls.drain(..expired).next_back() {
             self.journal.remove_before(&mut self.disk, roll.journal_segment)?;
@@ -537,8 +542,7 @@ impl<D: FileStore> RewardJournal<D> {
             };
             let times = &inheritance.account.times;
             let counted = times.get(key.decision).or_else(|| times.newest());
-            let age =
-                inheritance.reward_eligibility(context.log_time, self.limits.horizon, key, reward_state);
+            let age = inheritance.reward_eligibility(context.log_time, self.boots.horizon, key, reward_state);
             return Ok((age, counted, reward_state));
         }
 

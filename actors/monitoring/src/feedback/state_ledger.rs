@@ -8,6 +8,7 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use starling_domain::bucket::Bucket;
 use starling_domain::decision::Decision;
@@ -136,6 +137,13 @@ impl ArmLookup for StateLedger {
             }));
         }
         arms
+    }
+
+    fn longest_wait(&self) -> Duration {
+        let rewards = self.state.rollouts.active().flat_map(|rollout| {
+            rollout.spec.reward().into_iter().chain(rollout.spec.guardrails().iter().map(|it| &it.reward))
+        });
+        Duration::from_millis(rewards.filter_map(|reward| Some(reward.missing?.after.0)).max().unwrap_or(0))
     }
 
     /// Returns the key under which an A/B test with a default reward counts this group of assigned requests.

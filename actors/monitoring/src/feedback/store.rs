@@ -371,7 +371,9 @@ impl<D: FileStore> Writer<D> {
     }
 
     fn run_housekeeping(&mut self) -> Result<(), SegmentError> {
-        self.journal.maintain(self.replicated.view().log_time, (self.counts.decided)())
+        let view = self.replicated.view();
+        self.journal.extend_horizon(view.ledger.longest_wait());
+        self.journal.maintain(view.log_time, (self.counts.decided)())
     }
 
     /// If the caller has gone, its reply is dropped; that is no error.

@@ -116,6 +116,7 @@ mod tests {
     };
 
     use super::super::experiment_analysis::{RunningPValues, analyze};
+    use super::super::plan::ManualAction;
     use super::super::testing::{
         CANDIDATE, STABLE, World, bandit, conversions, experiment, ppm, spec, zeroes_and_ones,
     };
@@ -201,6 +202,28 @@ mod tests {
         let plan = world.look();
         assert_eq!(plan.command, None);
         assert!(plan.next.waits_for.iter().any(|it| it.contains("`missing`")), "{:?}", plan.next);
+        assert!(matches!(plan.needs_person, Some(ManualAction::Obstacle(_))));
+        world.pass(Duration::from_millis(experiment(&[500_000, 500_000]).max_duration.0));
+        assert!(matches!(world.look().command, Some(starling_domain::RolloutCommand::Hold { .. })));
+    }
+
+    #[test]
+    fn a_bandit_with_only_successes_keeps_its_weights_until_the_first_failure() {
+        let bandit = super::super::testing::bandit(&[300_000, 700_000]);
+        let publish_every = Duration::from_millis(bandit.publish_every.0);
+        let mut world = World::start(spec(Strategy::Bandit(bandit), vec![]));
+        world.conversions(STABLE, 100, 100);
+        world.conversions(CANDIDATE, 200, 200);
+        world.pass(publish_every);
+        let plan = world.look();
+        assert_eq!(plan.command, None);
+        assert!(
+            matches!(plan.needs_person, Some(ManualAction::Obstacle(text)) if text.contains("`missing`"))
+        );
+
+        world.conversions(CANDIDATE, 50, 0);
+        let plan = world.look();
+        assert!(plan.command.is_some() && plan.needs_person.is_none(), "{:?}", plan.next);
     }
 
     #[test]

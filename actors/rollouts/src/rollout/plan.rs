@@ -96,7 +96,7 @@ pub enum ManualAction {
     Approval(String),
     /// An A/B test with `decide: manual` has a winner.
     Winner(String),
-    /// A quality gate cannot come to its verdict, or the rows of jobs cannot be replayed.
+    /// A quality gate cannot come to its verdict, the rows of jobs cannot be replayed, or all rewards are successes.
     Obstacle(String),
 }
 

@@ -12,7 +12,7 @@ use starling_statistics::verdict::Verdict;
 
 use super::super::gates::{GateResult, micro, number};
 use super::super::guardrails::{GuardrailResult, is_blocked_by_all_ones};
-use super::super::measures::{Measures, weights_in_force};
+use super::super::measures::{Measures, are_all_ones, weights_in_force};
 use super::super::report::NextStep;
 use super::super::{bandit_analysis, experiment_analysis};
 use super::{ArmsAnalysis, ManualAction, PlanInput, StepDecision, evidence_of, open_gates};
@@ -110,7 +110,10 @@ pub(super) fn decide_experiment(
     // The test continues. List what it still waits for.
     waits_for
         .extend(analysis.open_guardrails().map(|guarded| guarded.summary(&input.label(guarded.version))));
-    waits_for.extend(only_successes(input, experiment));
+    if let Some(advice) = only_successes(input) {
+        waits_for.push(format!("a failure: {advice}"));
+        needs_person = needs_person.or(Some(ManualAction::Obstacle(advice)));
+    }
     waits_for.extend(unevaluable_guardrails(input, experiment));
     waits_for.extend(too_few_rewards(input, experiment));
     if analysis.has_constant_rewards() {
@@ -157,8 +160,8 @@ fn winner_found(input: &PlanInput<'_>, winner: &str, reason: &str) -> ManualActi
     ))
 }
 
-/// Without a winner, the control keeps all traffic. If there is a winner that only a user may promote, the
-/// test is held.
+/// Without a winner, the control keeps all traffic. If there is a winner that only a user may promote, or the
+/// rewards could not show one, the test is held.
 fn time_is_up(
     input: &PlanInput<'_>,
     experiment: &Experiment,
@@ -166,8 +169,8 @@ fn time_is_up(
     evidence: Vec<Measure>,
 ) -> StepDecision {
     let after = format!("time is up after {} s", experiment.max_duration.0 / 1_000);
-    if let Some(recommended) = recommended {
-        let reason = format!("{after}, and a person has to decide: {recommended}");
+    if let Some(question) = recommended.or_else(|| only_successes(input)) {
+        let reason = format!("{after}, and a person has to decide: {question}");
         let what = format!("a person is asked: {reason}");
         return StepDecision::with_command(RolloutCommand::Hold { step: input.step(reason, evidence) }, what);
     }
@@ -178,12 +181,30 @@ fn time_is_up(
 }
 
 /// Returns advice if all rewards are successes. That happens if an application reports clicks but not their absence.
-fn only_successes(input: &PlanInput<'_>, experiment: &Experiment) -> Option<String> {
+fn only_successes(input: &PlanInput<'_>) -> Option<String> {
     let count = input.measures.only_successes(input.rollout.arms_taking_part().map(|arm| arm.version))?;
-    let needs_reported_failures =
-        experiment.metric.kind == RewardKind::Conversion && experiment.metric.missing.is_none();
-    needs_reported_failures.then(|| {
-        format!("a failure: all {count} rewards are successes; if only clicks are reported, give the test's metric `missing`")
+    needs_reported_failures(input).then(|| {
+        format!("all {count} rewards are successes; if only clicks are reported, give the metric `missing`")
+    })
+}
+
+fn needs_reported_failures(input: &PlanInput<'_>) -> bool {
+    input
+        .rollout
+        .spec
+        .reward()
+        .is_some_and(|reward| reward.kind == RewardKind::Conversion && reward.missing.is_none())
+}
+
+/// Such rewards cannot compare the arms, so the weights stay.
+fn wait_for_failure(input: &PlanInput<'_>) -> Option<StepDecision> {
+    let rewards =
+        Vec::from_iter(input.rollout.arms_taking_part().map(|arm| input.measures.rewards_of(arm.version)));
+    let has_rewards = rewards.iter().any(|rewards| rewards.count() > 0);
+    (needs_reported_failures(input) && has_rewards && rewards.iter().all(are_all_ones)).then(|| {
+        let waiting =
+            StepDecision::waiting("new weights".to_owned(), vec!["a reward that is a failure".to_owned()]);
+        StepDecision { needs_person: only_successes(input).map(ManualAction::Obstacle), ..waiting }
     })
 }
 
@@ -288,6 +309,9 @@ pub(super) fn decide_bandit(
         let what = "nothing: the rewards cannot be judged".to_owned();
         return StepDecision::waiting(what, vec!["rewards that can be judged".to_owned()]);
     };
+    if let Some(waiting) = wait_for_failure(input) {
+        return waiting;
+    }
     let mut waits_for: Vec<String> =
         analysis.waiting.iter().filter_map(|waiting| describe_waiting(input, bandit, waiting)).collect();
     if let Some(winner) = analysis.winner {
