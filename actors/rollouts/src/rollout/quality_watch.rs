@@ -14,8 +14,10 @@ use tokio::time::Instant;
 use super::controller::RolloutController;
 use super::quality_gate::{QualityProgress, conclude, undecided};
 
-/// A measurement reads all labels and runs versions on logged requests again. So it is repeated only after this
-/// many flush intervals of the inference log.
+/// A measurement reads all labels and runs versions on logged requests again. So the pause after it is this
+/// many times as long as it took.
+const PAUSE_FACTOR: u32 = 20;
+/// The longest pause, in flush intervals of the inference log.
 pub(super) const INTERVALS_BETWEEN: u32 = 30;
 const POLL_EVERY: Duration = Duration::from_secs(1);
 
@@ -43,9 +45,11 @@ pub(super) async fn run(controller: Arc<RolloutController>, compare: CompareQual
         if let Some((run, rollout)) = next
             && due.get(&run).is_none_or(|at| *at <= Instant::now())
         {
+            let started = Instant::now();
             let progress = measure(&controller, &compare, rollout).await;
             controller.quality.lock().insert(run, progress);
-            due.insert(run, Instant::now() + test_speedup::shortened(interval * INTERVALS_BETWEEN));
+            let [shortest, longest] = [interval, interval * INTERVALS_BETWEEN].map(test_speedup::shortened);
+            due.insert(run, Instant::now() + (started.elapsed() * PAUSE_FACTOR).clamp(shortest, longest));
         }
     }
 }
