@@ -172,10 +172,13 @@ class DifferentInputs(unittest.TestCase):
             status, error = predict(second, "churn", {**NEW, "tenur": 4})
             self.assertEqual(status, 400)
             self.assertIn("unexpected inference input 'tenur'", error)
-            late = eventually("a late caller gets the candidate", lambda: self.failure("churn", OLD))
-            self.assertIn("missing required input(s) ['tenure']", late)
-            counts = slowly("its mistake is counted", lambda: self.refusals("churn", "v2"))
-            self.assertEqual(counts["errors"], 0)
+            retried = lambda: second.metric('starling_retried_on_stable_total{model="churn",version="v2"}')
+            before = retried()
+            eventually(
+                "a late caller gets the candidate",
+                lambda: self.assertFalse(self.failure("churn", OLD)) or retried() != before,
+            )
+            slowly("the candidate's error is counted", lambda: self.errors("churn", "v2") == 1)
 
             first.run("rollout", "promote", "churn")
             first.run("rollout", "status", "churn", "--wait")
@@ -189,9 +192,9 @@ class DifferentInputs(unittest.TestCase):
         self.assertIn(status, (200, 400))
         return status == 400 and error
 
-    def refusals(self, model, version):
+    def errors(self, model, version):
         [route] = listed(json.loads(first.run("get", "routes", model, "-o", "json")))
-        return next((row for row in route["traffic"] if row["version"] == version and row["wrong_input"]), None)
+        return sum(row["errors"] for row in route["traffic"] if row["version"] == version)
 
     @pytest.mark.long
     def test_a_version_that_drops_an_input_needs_no_change_of_the_callers(self):

@@ -414,7 +414,7 @@ impl<'a> FillState<'a> {
         self.stable_misses_input |= stable_takes_input;
         self.is_by_row = false;
         if takes(&model.schema, &version.version, name) {
-            let has_stand_in = self.routed.rollout().is_some_and(|rollout| rollout.serves_in_outage);
+            let has_stand_in = self.routed.rollout().is_some_and(|rollout| rollout.stands_in);
             if stable_takes_input || is_outage && !has_stand_in {
                 return Err(error());
             }

@@ -86,7 +86,10 @@ impl Call {
         message.set_form(if has_steps { BodyForm::None } else { form });
 
         let shadows = routed.model.shadows.iter().map(|shadow| &shadow.version);
-        let versions = [&routed.version].into_iter().chain(routed.retry_version()).chain(shadows);
+        let versions = [&routed.version]
+            .into_iter()
+            .chain(routed.retry_version().or_else(|| routed.version_for_refusals()))
+            .chain(shadows);
         let signature = versions.map(|it| &it.version.signature).find(|it| !may_take_messages(it));
         let signature = signature.unwrap_or(&routed.version.version.signature);
 

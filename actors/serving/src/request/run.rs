@@ -46,6 +46,8 @@ impl<'a> Attempt<'a> {
 impl InferenceInner {
     /// If a version other than the stable one fails through no fault of the caller, the stable one answers instead,
     /// provided that the rollout allows it and there is time. The failure is counted all the same.
+    ///
+    /// A request that a candidate refuses as wrong is its error too, if the stable version serves it.
     pub(super) async fn run(
         &self,
         request: Box<ModelInferRequest>,
@@ -54,10 +56,13 @@ impl InferenceInner {
     ) -> Result<NodeResponse, InferError> {
         let routed = facts.counted_version();
         // The tensors are shared, not copied.
-        let fallback = routed.retry_version().map(|stable| (stable, request.clone()));
+        let for_failures = routed.retry_version();
+        let for_refusals = routed.version_for_refusals();
+        let fallback = for_failures.or(for_refusals).map(|stable| (stable, request.clone()));
 
         // If another version can answer, there is no wait for a node that has this one.
-        let attempt = Attempt::new(facts, if fallback.is_some() { Duration::ZERO } else { HOLDER_WAIT_MAX });
+        let attempt =
+            Attempt::new(facts, if for_failures.is_some() { Duration::ZERO } else { HOLDER_WAIT_MAX });
         let error = match facts.prepared.missing_input_error() {
             Some(error) => error.clone(),
             None => match self.run_or_forward(request, &attempt).await {
@@ -66,20 +71,25 @@ impl InferenceInner {
             },
         };
 
-        count.end(facts.run.arrived.elapsed(), Some(&error));
+        let latency = facts.run.arrived.elapsed();
         self.error_texts.record(routed, facts.run.request_id, &error);
-        let Some((stable, request)) = fallback else {
-            return Err(error);
-        };
-        if !is_worth_a_retry(&error, facts.run.deadline) {
-            return Err(error);
+        let fault = Fault::new(&error);
+        let is_refusal = fault == Fault::Request && for_refusals.is_some();
+        let has_time = facts.run.deadline.is_none_or(|deadline| deadline > Instant::now());
+        let retries = has_time && (is_refusal || (fault.allows_fallback() && for_failures.is_some()));
+        if !(retries && is_refusal) {
+            count.end(latency, Some(&error));
         }
+        let (Some((stable, request)), true) = (fallback, retries) else { return Err(error) };
 
         self.metrics.retried_on_stable(&routed.version);
         tracing::debug!(%error, decision = %routed.decision, "retried on the stable version");
         let attempt = Attempt { version: stable, timeout: HOLDER_WAIT_MAX, ..attempt };
-        let response = Box::pin(self.run_or_forward(request, &attempt)).await?;
-        self.finish_response(NodeResponse { retried_on: Some(Arc::clone(stable)), ..response }, facts)
+        let response = Box::pin(self.run_or_forward(request, &attempt)).await;
+        // Only the first call counts, so this one decides only about a refusal.
+        let counted = if response.is_ok() { InferError::RefusedByModel(String::new()) } else { error };
+        count.end(latency, Some(&counted));
+        self.finish_response(NodeResponse { retried_on: Some(Arc::clone(stable)), ..response? }, facts)
     }
 
     /// Runs several rows of a stream together. If that fails, the caller passes each row to [`Self::run`], which may
@@ -155,9 +165,4 @@ impl InferenceInner {
             ..NodeResponse::new(response.response, response.notes, self.this_node)
         }
     }
-}
-
-/// Whether the failure is not the caller's fault and there is time left.
-fn is_worth_a_retry(error: &InferError, deadline: Option<Instant>) -> bool {
-    Fault::new(error).allows_fallback() && deadline.is_none_or(|deadline| deadline > Instant::now())
 }

@@ -20,8 +20,9 @@ pub struct RoutedRollout {
     /// Whether the stable version answers when another one fails.
     pub retries_on_stable: bool,
     /// Whether the stable version takes over a candidate's requests while a feature store that only the candidate needs
-    /// is down. A/B tests and bandits allow this only with `retries_on_stable`, as the candidate would get the rewards.
-    pub serves_in_outage: bool,
+    /// is down, and those that the candidate refuses. A/B tests and bandits allow this only with `retries_on_stable`, as
+    /// the candidate would get the rewards.
+    pub stands_in: bool,
     /// Whether a gate compares the latencies of versions that share the traffic now.
     pub compares_latency: bool,
     /// The version for requests that are not enrolled.
@@ -50,7 +51,7 @@ impl RoutedRollout {
             name: rollout.name.clone(),
             started_at: rollout.started_at,
             retries_on_stable: rollout.retries_on_stable(),
-            serves_in_outage: rollout.retries_on_stable() || rollout.spec.arms().is_empty(),
+            stands_in: rollout.retries_on_stable() || rollout.spec.arms().is_empty(),
             compares_latency: rollout.current_stage().is_some_and(|stage| {
                 let mut gates = rollout.spec.gates.iter().chain(&stage.gates);
                 stage.weights.len() > 1

@@ -95,7 +95,7 @@ pub struct RoutedShadow {
     /// Definition of agreement between two responses.
     pub comparison: Comparison,
     /// Whether a rollout has added this shadow to evaluate its candidate.
-    is_for_rollout: bool,
+    pub(crate) is_for_rollout: bool,
     conditions: Arc<Conditions>,
     draw: Portion,
 }

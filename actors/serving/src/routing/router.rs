@@ -143,6 +143,14 @@ impl Routed {
         let rollout = self.rollout().filter(|rollout| rollout.retries_on_stable)?;
         (rollout.stable.id != self.version.id).then_some(&rollout.stable)
     }
+
+    /// The version that gets a request which the rollout's candidate refuses as wrong. A remote candidate has none,
+    /// because it may have been called before it refuses.
+    pub fn version_for_refusals(&self) -> Option<&Arc<RoutedVersion>> {
+        let rollout = self.rollout().filter(|rollout| rollout.stands_in)?;
+        let is_candidate = self.decision.arm.is_some() && rollout.stable.id != self.version.id;
+        (is_candidate && !self.model.schema.is_remote(&self.version.version)).then_some(&rollout.stable)
+    }
 }
 
 /// Finds the model. The error has the wording that clients of the protocol expect.

@@ -159,6 +159,10 @@ impl Copier {
             {
                 self.recorder.count(key_of(&copy), ShadowCell::declined);
             }
+            // The rollout would give this request to a version that refuses it.
+            CopyOutcome::Dropped(DropReason::InputMissing) if copy.shadow.is_for_rollout => {
+                self.recorder.count(key_of(&copy), ShadowCell::failed);
+            }
             CopyOutcome::Dropped(reason) => self.drop_copy(&copy, reason),
             CopyOutcome::Failed(error) if Fault::new(&error) == Fault::Declined => {
                 self.recorder.count(key_of(&copy), ShadowCell::declined);

@@ -64,11 +64,15 @@ pub(crate) struct PendingCopies {
 
 impl PendingCopies {
     /// Counts the copies of a request whose response does not fit the signature. No shadow can give that response, so
-    /// they count as disagreements. If the request did not fit the signature either, they count as dropped instead.
+    /// they count as disagreements. If the request did not fit the signature either, they count as dropped instead,
+    /// or as errors of a rollout's candidate.
     pub(crate) fn count_as_incomparable(&self, decision: &Decision) {
         for shadow in &self.shadows {
             let key = CellKey { version: shadow.version.id, epoch: decision.epoch.get() };
-            if self.facts.body.as_ref().is_some_and(|body| body.is_partial) {
+            let is_partial = self.facts.body.as_ref().is_some_and(|body| body.is_partial);
+            if is_partial && shadow.is_for_rollout {
+                self.sink.recorder.count(key, ShadowCell::failed)
+            } else if is_partial {
                 self.sink.recorder.refuse(key, DropReason::InputMissing)
             } else {
                 self.sink.recorder.count(key, ShadowCell::cannot_agree)
