@@ -14,7 +14,7 @@ pub mod error;
 pub mod features;
 pub mod identifiers;
 pub mod inference_log;
-pub mod json_times;
+pub mod json_infinity;
 pub mod mapping;
 pub mod memory;
 pub mod messages;

@@ -193,7 +193,7 @@ mod tests {
         let columns = columns(&path).unwrap();
         assert_eq!(columns[0]["dtype"], "datetime64[us, Europe/Berlin]");
         assert_eq!(columns[1]["written"], json!(["12345678901234567890.10", null]));
-        assert_eq!(columns[2]["written"], json!([0.5, "-inf"]));
+        assert_eq!(columns[2]["written"], json!([0.5, "-Infinity"]));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::json::writer::{Encoder, EncoderFactory, EncoderOptions, NullableEncoder};
 
 use crate::column::{has_json_texts, written_as};
-use crate::json_times::CheckedTimes;
+use crate::json_infinity::Infinities;
 use crate::typing::{ColumnType, boolean, is_missing, is_numeric_identifier};
 
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl EncoderFactory for WrittenNumbers {
         options: &'a EncoderOptions,
     ) -> Result<Option<NullableEncoder<'a>>, ArrowError> {
         let Some(texts) = array.as_string_opt::<i32>() else {
-            return CheckedTimes.make_default_encoder(field, array, options);
+            return Infinities.make_default_encoder(field, array, options);
         };
         let encoder: Box<dyn Encoder> = match written_as(field) {
             _ if has_json_texts(field) => Box::new(JsonTexts(texts)),
@@ -74,7 +74,10 @@ fn in_json(text: &str, kind: ColumnType) -> Option<String> {
         return None;
     }
     let number = text.parse::<f64>().ok()?;
-    Some(serde_json::Number::from_f64(number).map_or_else(|| "null".to_owned(), |number| number.to_string()))
+    if number.is_nan() {
+        return Some("null".to_owned());
+    }
+    serde_json::Number::from_f64(number).map(|number| number.to_string())
 }
 
 #[cfg(test)]
@@ -92,6 +95,7 @@ mod tests {
             ("NA", Some("null")),
             ("+49301234567", None),
             ("007", None),
+            ("-inf", None),
             ("C536379", None),
         ] {
             assert_eq!(numbers(text).as_deref(), expected, "{text}");

@@ -166,13 +166,10 @@ PARTITIONS = [
 ]
 
 
-def is_conserved(kind, source, output, *, from_csv, to_csv, to_json):
+def is_conserved(kind, source, output, *, from_csv, to_csv):
     """Whether a value of the output is the one that was read from the source."""
     if to_csv and source in FORMULAS:
         return output == f"'{source}"
-    # JSON has no infinity.
-    if to_json and kind is KINDS["unbounded"] and source is not None and number(source).is_infinite():
-        return output is None
     # CSV has one form for null and the empty string.
     if (from_csv or to_csv) and source in (None, ""):
         return output in (None, "")

@@ -247,7 +247,6 @@ class Case:
 
         originals = {row["id"]: row for rows in self.expected.values() for row in rows}
         formats = {"from_csv": self.source.format == "csv", "to_csv": self.destination.format == "csv"}
-        formats["to_json"] = self.destination.format == "ndjson"
         names = {*self.kept, "score"}
         changes = set()
         for row in output:

@@ -27,13 +27,16 @@ pub fn write<'a>(
     outputs: &[Tensor],
 ) -> Result<Vec<Vec<u8>>, String> {
     let columns = from_tensors::columns(outputs, rows.len(), copied_names, &[])?;
-    let options = EncoderOptions::default().with_encoder_factory(Arc::new(WrittenNumbers));
+    let for_json = EncoderOptions::default().with_encoder_factory(Arc::new(WrittenNumbers));
+    // An infinite prediction is `null`, as in a response.
+    let for_others = EncoderOptions::default();
 
     // The fields in the order of their names.
     let mut fields: BTreeMap<&str, Values<'_>> =
         copied_names.iter().map(|name| (name.as_str(), Values::Copied)).collect();
     for (field, values) in &columns {
-        let encoder = make_encoder(field, values, &options).map_err(|error| error.to_string())?;
+        let options = if has_json_texts(field) { &for_json } else { &for_others };
+        let encoder = make_encoder(field, values, options).map_err(|error| error.to_string())?;
         let values =
             if has_json_texts(field) { Values::JsonOutput(encoder) } else { Values::Output(encoder) };
         fields.insert(field.name(), values);

@@ -13,7 +13,7 @@ use starling_tensors::spreadsheet::marked;
 use super::csv_text::as_text;
 use super::encoder::FileWriter;
 use super::unmarked_text;
-use crate::json_times::CheckedTimes;
+use crate::json_infinity::Infinities;
 use crate::written_numbers::WrittenNumbers;
 use crate::{RowsError, cores};
 
@@ -103,7 +103,7 @@ fn flat(rows: &RecordBatch) -> Result<RecordBatch, RowsError> {
 
 /// Converts lists and objects to JSON strings, for formats that hold a single value in each cell.
 pub(crate) fn as_json(field: &FieldRef, column: &ArrayRef) -> Result<ArrayRef, RowsError> {
-    let options = EncoderOptions::default().with_encoder_factory(Arc::new(CheckedTimes));
+    let options = EncoderOptions::default().with_encoder_factory(Arc::new(Infinities));
     let mut encoder = make_encoder(field, column, &options)?;
     let mut cells = StringBuilder::new();
     let mut text = Vec::new();
@@ -168,7 +168,7 @@ impl Write for CompressingWriter {
 
 #[cfg(test)]
 mod tests {
-    use datafusion::arrow::array::{Int64Array, StructArray, TimestampMicrosecondArray};
+    use datafusion::arrow::array::{Float32Array, Int64Array, StructArray, TimestampMicrosecondArray};
 
     use super::*;
 
@@ -202,6 +202,16 @@ mod tests {
             let text = String::from_utf8(format.formatted(&rows.slice(0, 3), true).unwrap()).unwrap();
             assert!(text.contains("\"1970-01-01T00:00:00\"") && text.contains("\"infinity\""), "{text}");
         }
+    }
+
+    #[test]
+    fn an_infinite_float_is_a_string_in_json() {
+        let values = [0.1, f32::INFINITY, f32::NEG_INFINITY, f32::NAN];
+        let values: ArrayRef = Arc::new(Float32Array::from_iter_values(values));
+        let text =
+            LineFormat::Json.formatted(&RecordBatch::try_from_iter([("x", values)]).unwrap(), true).unwrap();
+        let expected = r#"{"x":0.1} {"x":"Infinity"} {"x":"-Infinity"} {"x":null} "#;
+        assert_eq!(String::from_utf8(text).unwrap(), expected.replace(' ', "\n"));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::json::writer::{
     Encoder, EncoderFactory, EncoderOptions, LineDelimited, NullableEncoder, WriterBuilder, make_encoder,
 };
-use starling_rows::json_times::CheckedTimes;
+use starling_rows::json_infinity::Infinities;
 
 use crate::registry::codec::bytes_as_json;
 
@@ -50,7 +50,7 @@ impl EncoderFactory for AvroEncoderFactory {
                 }
                 Some(NullableEncoder::new(Box::new(Branches { union, branches }), None))
             }
-            _ => CheckedTimes.make_default_encoder(field, array, options)?,
+            _ => Infinities.make_default_encoder(field, array, options)?,
         })
     }
 }

@@ -1,20 +1,25 @@
-//! Handles dates and times that have no text form. Arrow's JSON writer would put its error message into the output
-//! instead, without escaping it. Those that represent PostgreSQL's `infinity` get that word, and others are refused.
+//! Writes values that JSON cannot hold. An infinite float becomes the string `Infinity`, where Arrow's JSON writer has
+//! `null`. For a date or time without a text form, Arrow would write its error message, without escaping it. Those that
+//! represent PostgreSQL's `infinity` get that word, and others are refused.
 
-use datafusion::arrow::array::Array;
-use datafusion::arrow::compute::{SortOptions, sort_to_indices};
-use datafusion::arrow::datatypes::{DataType, FieldRef};
+use std::sync::LazyLock;
+
+use datafusion::arrow::array::{Array, AsArray, Float64Array};
+use datafusion::arrow::compute::{SortOptions, cast, sort_to_indices};
+use datafusion::arrow::datatypes::{DataType, FieldRef, Float64Type};
 use datafusion::arrow::error::ArrowError;
-use datafusion::arrow::json::writer::{Encoder, EncoderFactory, EncoderOptions, NullableEncoder};
+use datafusion::arrow::json::writer::{
+    Encoder, EncoderFactory, EncoderOptions, NullableEncoder, make_encoder,
+};
 use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
 
 use crate::database::infinity;
 
 /// Checks each column and nested field. Arrow writes those whose values are all in range.
 #[derive(Debug)]
-pub struct CheckedTimes;
+pub struct Infinities;
 
-impl EncoderFactory for CheckedTimes {
+impl EncoderFactory for Infinities {
     fn make_default_encoder<'a>(
         &self,
         field: &'a FieldRef,
@@ -22,6 +27,9 @@ impl EncoderFactory for CheckedTimes {
         _options: &'a EncoderOptions,
     ) -> Result<Option<NullableEncoder<'a>>, ArrowError> {
         use DataType::{Date32, Date64, Time32, Time64, Timestamp};
+        if array.data_type().is_floating() {
+            return floats(field, array);
+        }
         if !matches!(array.data_type(), Date32 | Date64 | Time32(_) | Time64(_) | Timestamp(..)) {
             return Ok(None);
         }
@@ -44,6 +52,32 @@ impl EncoderFactory for CheckedTimes {
             return Err(ArrowError::JsonError(problem));
         }
         Ok(Some(NullableEncoder::new(Box::new(WithInfinity { array, formatter }), array.nulls().cloned())))
+    }
+}
+
+/// Returns `None` if no value is infinite.
+fn floats<'a>(field: &'a FieldRef, array: &'a dyn Array) -> Result<Option<NullableEncoder<'a>>, ArrowError> {
+    static ARROW: LazyLock<EncoderOptions> = LazyLock::new(EncoderOptions::default);
+    let values = cast(array, &DataType::Float64)?.as_primitive::<Float64Type>().clone();
+    if !values.values().iter().any(|value| value.is_infinite()) {
+        return Ok(None);
+    }
+    let finite = make_encoder(field, array, &ARROW)?;
+    Ok(Some(NullableEncoder::new(Box::new(Floats { values, finite }), array.nulls().cloned())))
+}
+
+struct Floats<'a> {
+    values: Float64Array,
+    finite: NullableEncoder<'a>,
+}
+
+impl Encoder for Floats<'_> {
+    fn encode(&mut self, row: usize, out: &mut Vec<u8>) {
+        match self.values.value(row) {
+            f64::INFINITY => out.extend_from_slice(b"\"Infinity\""),
+            f64::NEG_INFINITY => out.extend_from_slice(b"\"-Infinity\""),
+            _ => self.finite.encode(row, out),
+        }
     }
 }
 
