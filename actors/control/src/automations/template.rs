@@ -22,13 +22,11 @@ const FORBIDDEN_FIELDS: [&str; 5] = ["model", "from", "to", "newInputs", "fence"
 #[serde(transparent)]
 pub struct Template(Value);
 
-/// The default is a canary whose only gate is the error rate, so it needs no feedback.
+/// The default is a canary with the default gates, which need no feedback.
 impl Default for Template {
     fn default() -> Self {
         let steps = json!([{ "weight": "10%", "pause": "2m" }, { "weight": "50%", "pause": "2m" }, { "weight": "100%" }]);
-        Self(
-            json!({ "strategy": { "canary": { "steps": steps } }, "gates": [{ "errorRate": { "max": "2%" } }] }),
-        )
+        Self(json!({ "strategy": { "canary": { "steps": steps } } }))
     }
 }
 

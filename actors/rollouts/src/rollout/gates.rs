@@ -136,7 +136,7 @@ pub fn judge(
                     (Some(failure), _) => (Some(Excess::Rejections), failure, None),
                     (None, Some((failure, affected))) => (Some(Excess::NonFinite), failure, Some(affected)),
                     (None, None) => {
-                        (None, judgement, error_limit(gate).and_then(|_| counted.non_finite_errors()))
+                        (None, judgement, gate.test.error_limit().and_then(|_| counted.non_finite_errors()))
                     }
                 };
             let span = if excess.is_some() && last_window.is_some() { GateWindow::Window } else { span };
@@ -469,18 +469,10 @@ impl GateInput<'_> {
     }
 }
 
-/// `None` unless the gate limits errors.
-fn error_limit(gate: &Gate) -> Option<PartsPerMillion> {
-    match gate.test {
-        GateTest::ErrorRate { max } | GateTest::ErrorRateDifference { max } => Some(max),
-        _ => None,
-    }
-}
-
 /// Returns a failure if a share exceeds the stable version's by more than an error gate allows. Each pair is a count
 /// and its total.
 fn proven_excess(gate: &Gate, stable: (u64, u64), own: (u64, u64)) -> Option<TestResult> {
-    let max = share(error_limit(gate)?);
+    let max = share(gate.test.error_limit()?);
     let difference = rate_difference(stable.0, stable.1, own.0, own.1, max, &gate_requirements(gate));
     (difference.verdict == Verdict::Fail).then_some(difference)
 }

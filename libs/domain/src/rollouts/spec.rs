@@ -262,6 +262,16 @@ pub enum GateTest {
     },
 }
 
+impl GateTest {
+    /// `None` unless the test limits errors.
+    pub fn error_limit(&self) -> Option<PartsPerMillion> {
+        match *self {
+            Self::ErrorRate { max } | Self::ErrorRateDifference { max } => Some(max),
+            _ => None,
+        }
+    }
+}
+
 /// A version inside an experiment.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 #[serde(rename_all = "camelCase")]

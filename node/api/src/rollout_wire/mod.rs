@@ -8,9 +8,22 @@ pub use from_wire::arms_from_wire;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::{Millis, OnFailure, OnInconclusive};
 use starling_proto::admin as wire;
+use starling_rollouts::manifest::rollout::default_gates;
 pub use to_wire::{gate_to_wire, guardrail_to_wire, stage_to_wire};
 
 use crate::RequestError;
+
+/// Gives `plan` the gates of a stored run, if it only has default gates in addition. A manifest that was applied
+/// before those gates were the default then still describes that run.
+pub fn with_stored_gates(plan: wire::RolloutSpec, stored: &[wire::RolloutGate]) -> wire::RolloutSpec {
+    let defaults = default_gates().map(|gate| gate_to_wire(&gate));
+    match plan.gates.strip_prefix(stored) {
+        Some(added) if added.iter().all(|gate| defaults.contains(gate)) => {
+            wire::RolloutSpec { gates: stored.to_vec(), ..plan }
+        }
+        _ => plan,
+    }
+}
 
 /// Converts a plan to a message. `name` returns the name of a version in messages.
 pub fn spec_to_wire<V>(spec: &RolloutSpec<V>, name: impl Fn(&V) -> String) -> wire::RolloutSpec {

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use starling_domain::PartsPerMillion;
 use starling_domain::rollouts::CustomMetricName;
 use starling_domain::rollouts::quality::GateMetric;
-use starling_domain::rollouts::spec::{GATE_WINDOW, Gate, GateTest};
+use starling_domain::rollouts::spec::{GATE_WINDOW, Gate, GateTest, RolloutSpec};
 
 use super::super::values::{Count, Decimal, Keyword, Portion, Probability, Text, Window, Words};
 
@@ -128,6 +128,22 @@ impl TryFrom<NotWorse> for QualityGate {
 
 impl Words for GateMetric {
     const WORDS: &'static [(&'static str, Self)] = Self::ALL;
+}
+
+/// Adds the default gates to a plan whose manifest has no `gates: []`.
+pub(super) fn add_defaults<V>(plan: &mut RolloutSpec<V>) {
+    let [rate, difference] = default_gates();
+    if !plan.gates().any(|gate| gate.test.error_limit().is_some()) {
+        // The control of an experiment always has traffic to compare with.
+        plan.gates.push(if plan.arms().is_empty() { rate } else { difference });
+    }
+}
+
+/// Every gate that a plan can get without naming it.
+pub fn default_gates() -> [Gate; 2] {
+    let max = PartsPerMillion::new(2 * PPM_PER_PERCENT).unwrap_or_default();
+    [GateTest::ErrorRate { max }, GateTest::ErrorRateDifference { max }]
+        .map(|test| gate_with_defaults(test, None, None))
 }
 
 pub fn gates(forms: Option<Vec<GateForm>>) -> Vec<Gate> {

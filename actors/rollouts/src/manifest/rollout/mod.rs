@@ -23,6 +23,7 @@ use starling_resources::FieldError;
 use starling_resources::duration::ManifestDuration;
 
 use self::experiments::{AbTest, BanditForm};
+pub use self::gates::default_gates;
 use self::gates::{GateForm, gates};
 use self::strategies::{BlueGreen, Canary, ShadowOnly};
 use super::envelope;
@@ -52,7 +53,7 @@ pub struct RolloutForm {
     /// The candidate of blueGreen, canary and shadow, as a label or an ordinal.
     to: Option<Text<VersionRef>>,
     strategy: StrategyForm,
-    /// Conditions that must hold in every stage.
+    /// Conditions that must hold in every stage. An error gate is added, unless the list is empty or has one.
     gates: Option<Vec<GateForm>>,
     /// What to do when a gate fails. Default: rollback.
     on_failure: Option<Keyword<OnFailure>>,
@@ -137,10 +138,11 @@ fn checked_fence(fence: Fence, plan: &RolloutSpec<VersionChoice>) -> Parsed<When
 pub fn plan(form: RolloutForm) -> Parsed<RolloutSpec<VersionChoice>> {
     let to = form.to.map(|to| to.0);
     let has_to = to.is_some();
+    let has_empty_gates = form.gates.as_ref().is_some_and(Vec::is_empty);
     let strategy = at("strategy", strategy(form.strategy, to))?;
     let plan = RolloutSpec::new(form.model.0, form.from.map(|from| from.0), strategy);
     // The fields that the manifest leaves out keep the defaults from `RolloutSpec::new`.
-    let plan = RolloutSpec {
+    let mut plan = RolloutSpec {
         gates: gates(form.gates),
         on_failure: form.on_failure.map_or(plan.on_failure, |word| word.0),
         on_inconclusive: form.on_inconclusive.map_or(plan.on_inconclusive, |word| word.0),
@@ -152,6 +154,10 @@ pub fn plan(form: RolloutForm) -> Parsed<RolloutSpec<VersionChoice>> {
         new_inputs: form.new_inputs.into_iter().flatten().map(|name| name.0).collect(),
         ..plan
     };
+    if !has_empty_gates {
+        gates::add_defaults(&mut plan);
+    }
+
     let name = plan.strategy_name();
     let problem = match plan.candidate() {
         // The strategy needs a candidate, but the manifest names none.

@@ -49,8 +49,8 @@ fn defaults(strategy: Strategy<VersionChoice>) -> RolloutSpec<VersionChoice> {
     RolloutSpec {
         model: "digits".parse().unwrap(),
         from: None,
+        gates: default_gates_of(&strategy),
         strategy,
-        gates: vec![],
         on_failure: OnFailure::Rollback,
         on_inconclusive: OnInconclusive::Hold,
         inconclusive_after: Millis(3_600_000),
@@ -59,6 +59,33 @@ fn defaults(strategy: Strategy<VersionChoice>) -> RolloutSpec<VersionChoice> {
         webhooks: vec![],
         description: Description::default(),
         new_inputs: vec![],
+    }
+}
+
+fn default_gates_of(strategy: &Strategy<VersionChoice>) -> Vec<Gate> {
+    let max = ppm(20_000);
+    match strategy {
+        Strategy::AbTest(_) | Strategy::Bandit(_) => vec![gate(GateTest::ErrorRateDifference { max })],
+        _ => vec![gate(GateTest::ErrorRate { max })],
+    }
+}
+
+#[test]
+fn every_plan_has_an_error_gate_unless_its_gates_are_empty() {
+    let canary = "to: v2, strategy: { canary: { steps: [{ weight: 100% }] } }";
+    let own = "gates: [{ errorRateDifference: { max: 9% } }]";
+    for (fields, expected) in [
+        (canary.to_owned(), "ErrorRate"),
+        (format!("{canary}, gates: []"), ""),
+        (format!("{canary}, {own}"), "ErrorRateDifference"),
+        (format!("{canary}, gates: [{{ latencyP50: {{ maxRatio: 2 }} }}]"), "LatencyRatio ErrorRate"),
+        (canary.replace("100%", &format!("100%, {own}")), "ErrorRateDifference"),
+        ("to: v2, strategy: { shadow: {} }".to_owned(), "ErrorRate"),
+        ("strategy: { abTest: { arms: { v1: 50%, v2: 50% } } }".to_owned(), "ErrorRateDifference"),
+    ] {
+        let plan = with_spec(&format!("  {{ model: digits, {fields} }}")).unwrap();
+        let name = |gate: &Gate| format!("{:?}", gate.test).split(' ').next().unwrap().to_owned();
+        assert_eq!(Vec::from_iter(plan.gates().map(name)).join(" "), expected, "{fields}");
     }
 }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use starling_api::client::connection::{Channel, admin, new_request_id, rollouts};
-use starling_api::rollout_wire::spec_to_wire;
+use starling_api::rollout_wire::{spec_to_wire, with_stored_gates};
 use starling_proto::admin::rollouts_client::RolloutsClient;
 use starling_proto::admin::{
     DryRunRolloutRequest, GetRolloutRequest, ListRequest, Rollout, RolloutEnding, RolloutSpec,
@@ -86,7 +86,7 @@ pub async fn superseding(
 fn has_plan(existing: &Rollout, plan: RolloutSpec) -> bool {
     let Some(spec) = &existing.spec else { return false };
     let from = if plan.from.is_empty() { spec.from.clone() } else { plan.from.clone() };
-    *spec == RolloutSpec { from, ..plan }
+    *spec == with_stored_gates(RolloutSpec { from, ..plan }, &spec.gates)
 }
 
 /// Starts each rollout as soon as its versions are ready.
@@ -206,6 +206,12 @@ mod tests {
         assert!(has_plan(&ran, plan("v1", "digits")));
         assert!(!has_plan(&ran, plan("v2", "digits")));
         assert!(!has_plan(&ran, plan("", "other")));
+
+        let defaults = super::super::rollout::default_gates();
+        let mut gates = Vec::from_iter(defaults.iter().map(starling_api::rollout_wire::gate_to_wire));
+        assert!(has_plan(&ran, RolloutSpec { gates: gates.clone(), ..plan("", "digits") }));
+        gates[0].min_samples += 1;
+        assert!(!has_plan(&ran, RolloutSpec { gates, ..plan("", "digits") }));
     }
 
     #[test]

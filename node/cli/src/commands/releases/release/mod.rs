@@ -12,11 +12,13 @@ use std::time::Duration;
 use clap::Args;
 use starling_api::client::connection::{admin, new_request_id, rollouts};
 use starling_api::rollout_text::{candidate_of, outcome_name};
+use starling_api::rollout_wire::with_stored_gates;
 use starling_api::standing;
 use starling_api::version_settings::VersionSpec;
 use starling_domain::models::TrafficLoss;
 use starling_proto::admin::{
-    DryRunRolloutRequest, ListRolloutsRequest, Model, Rollout, RolloutEnding, StartRolloutRequest, Version,
+    DryRunRolloutRequest, ListRolloutsRequest, Model, Rollout, RolloutEnding, RolloutSpec,
+    StartRolloutRequest, Version,
 };
 use starling_rollouts::release::{ReleaseState, ReleaseStep, next_step, rollout_name};
 use tonic::{Code, Status};
@@ -337,7 +339,8 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
 
 /// A completed shadow rollout does not make its version live, so it must be recognized or it would run again.
 fn has_completed(rollout: &Rollout, plan: &ReleasePlan) -> bool {
-    rollout.ending() == RolloutEnding::Completed && rollout.spec == Some(plan.to_wire())
+    let is_planned = |spec: &RolloutSpec| *spec == with_stored_gates(plan.to_wire(), &spec.gates);
+    rollout.ending() == RolloutEnding::Completed && rollout.spec.as_ref().is_some_and(is_planned)
 }
 
 async fn release_first(

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use starling_api::rollout_wire::{arms_from_wire, spec_from_wire};
+use starling_api::rollout_wire::{arms_from_wire, gate_to_wire, spec_from_wire, with_stored_gates};
 use starling_domain::rollouts::spec::Arm;
 use starling_domain::rollouts::{RolloutCommand, RolloutSpec};
 use starling_domain::{
@@ -49,8 +49,11 @@ pub(super) fn resolve_plan(
     again: bool,
 ) -> Result<(RolloutName, RolloutSpec<VersionRef>), Status> {
     let name: RolloutName = name.parse().map_err(invalid)?;
-    let spec = spec.ok_or_else(|| Status::invalid_argument("a rollout needs a plan"))?;
-    let spec = spec_from_wire(spec).map_err(Status::invalid_argument)?;
+    let mut spec = spec.cloned().ok_or_else(|| Status::invalid_argument("a rollout needs a plan"))?;
+    if let Some(known) = known_run(state, &name, again) {
+        spec = with_stored_gates(spec, &Vec::from_iter(known.spec.gates.iter().map(gate_to_wire)));
+    }
+    let spec = spec_from_wire(&spec).map_err(Status::invalid_argument)?;
     let (name, spec) = with_versions(state, name, &spec, again)?;
     // The plan of an existing run is not checked again, because its versions may have been deleted. The Raft state
     // machine compares it with the stored plan instead.

@@ -2,7 +2,7 @@
 //! Raft log may hold older plans that break them, and every node must apply those plans in the same way.
 
 use starling_domain::rollouts::RolloutSpec;
-use starling_domain::rollouts::spec::{GateTest, Guardrail, Micro, Reward, RewardKind, Strategy};
+use starling_domain::rollouts::spec::{Guardrail, Micro, Reward, RewardKind, Strategy};
 
 /// A mistake in a plan, with the path of its field in the manifest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -37,9 +37,7 @@ pub(super) fn validate_plan<V>(spec: &RolloutSpec<V>) -> Result<(), InvalidPlan>
         Strategy::Bandit(bandit) => check_labels("spec.strategy.bandit.reward", &bandit.reward)?,
         _ => return Ok(()),
     }
-    let counts_errors =
-        |test: &GateTest| matches!(test, GateTest::ErrorRate { .. } | GateTest::ErrorRateDifference { .. });
-    if spec.retry_on_stable && !spec.gates.iter().any(|gate| counts_errors(&gate.test)) {
+    if spec.retry_on_stable && !spec.gates.iter().any(|gate| gate.test.error_limit().is_some()) {
         return Err(InvalidPlan::RewardsOfOthers);
     }
     Ok(())
