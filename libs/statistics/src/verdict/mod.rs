@@ -5,11 +5,13 @@
 //! - [`non_inferior`], [`superior`]: compare an interval of a difference with a margin.
 //! - [`latency_ratio`]: compares a quantile of two arms.
 //! - [`quality`]: compares a metric of model quality, once. [`evidence`] checks the rows and labels first.
+//! - [`outputs`]: finds gross differences between predictions, without labels.
 //! - [`Hysteresis`]: requires several verdicts in a row before a step.
 
 mod gates;
 mod hysteresis;
 mod latency;
+pub mod outputs;
 pub mod quality;
 
 use std::fmt;

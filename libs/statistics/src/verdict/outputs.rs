@@ -1,0 +1,252 @@
+//! Finds gross differences between the predictions of two versions, without labels. The margins are so wide that a
+//! retrained model passes. The samples must be independent, such as one for each user.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{TestSettings, Verdict, rate_difference};
+use crate::Alpha;
+use crate::confidence::BernoulliSequence;
+
+/// Each version needs this many samples.
+pub const SAMPLES_MIN: u64 = 30;
+/// Among more classes, a retrained model may well lose one.
+pub const CLASSES_MAX: usize = 64;
+/// A share exceeds another if it is provably larger by this much.
+const MARGIN: f64 = 0.25;
+/// The number of buckets between a number and its double.
+const OCTAVE: i32 = 16;
+/// Smaller numbers count as 0, and larger ones share the last octave.
+const EXPONENT_MAX: i32 = 40;
+
+/// Counts by bucket. A bucket is a class, or a range of numbers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Histogram(pub BTreeMap<i32, u64>);
+
+/// How often something has happened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Share {
+    pub count: u64,
+    pub total: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum OutputDifference {
+    /// The candidate predicts this class much more often, or hardly ever.
+    Class { class: i32, stable: Share, candidate: Share },
+    /// The candidate has only one bucket.
+    Constant,
+    /// The shares of the class scores that are outside 0 to 1.
+    Range { stable: Share, candidate: Share },
+    /// The shares of one version beyond `bound`, and of the other beyond half of it. The bound may be negative.
+    Scale { is_candidate_larger: bool, bound: f64, larger: Share, smaller: Share },
+}
+
+/// The bucket of a finite number: its sign, its exponent and four bits of its mantissa. Buckets are ordered as their
+/// numbers are.
+#[must_use]
+pub fn bucket(value: f64) -> i32 {
+    let size = (value.abs() as f32).to_bits() >> 19;
+    let size = (size as i32 - (127 - EXPONENT_MAX) * OCTAVE + 1).clamp(0, (2 * EXPONENT_MAX + 1) * OCTAVE);
+    if value < 0.0 { -size } else { size }
+}
+
+/// The smallest number of a positive bucket.
+fn lower_bound(bucket: i32) -> f64 {
+    f32::from_bits(((bucket - 1 + (127 - EXPONENT_MAX) * OCTAVE) as u32) << 19).into()
+}
+
+impl Histogram {
+    pub fn add(&mut self, bucket: i32, count: u64) {
+        let known = self.0.entry(bucket).or_default();
+        *known = known.saturating_add(count);
+    }
+
+    pub fn merge(&mut self, other: &Self) {
+        other.0.iter().for_each(|(bucket, count)| self.add(*bucket, *count));
+    }
+
+    #[must_use]
+    pub fn total(&self) -> u64 {
+        self.0.values().sum()
+    }
+
+    #[must_use]
+    pub fn count(&self, bucket: i32) -> u64 {
+        self.0.get(&bucket).copied().unwrap_or(0)
+    }
+
+    fn share(&self, includes: impl Fn(i32) -> bool) -> Share {
+        let count = self.0.iter().filter(|(bucket, _)| includes(**bucket)).map(|(_, count)| count).sum();
+        Share { count, total: self.total() }
+    }
+
+    fn outside_0_to_1(&self) -> Share {
+        self.share(|it| !(0..=bucket(1.0)).contains(&it))
+    }
+
+    /// The bucket of the numbers' usual size: 1 for shares, and otherwise the 90th percentile of their magnitudes.
+    fn scale(&self) -> i32 {
+        if self.outside_0_to_1().count == 0 {
+            return bucket(1.0);
+        }
+        let sizes = self.0.keys().map(|bucket| bucket.abs());
+        sizes.filter(|size| self.share(|it| it.abs() <= *size).value() >= 0.9).min().unwrap_or_default()
+    }
+}
+
+impl Share {
+    #[must_use]
+    pub fn value(self) -> f64 {
+        self.count as f64 / self.total as f64
+    }
+
+    fn exceeds(self, other: Self) -> bool {
+        let settings = TestSettings::DEFAULT;
+        rate_difference(other.count, other.total, self.count, self.total, MARGIN, &settings).verdict
+            == Verdict::Fail
+    }
+
+    /// Whether this share is below a tenth of the other, and provably below half of it.
+    fn vanishes(self, other: Self) -> bool {
+        let is_proven = || {
+            let own_part =
+                BernoulliSequence::DEFAULT.rate(self.count, self.count + other.count, Alpha::FIVE_PERCENT);
+            own_part.is_ok_and(|it| {
+                2.0 * it.upper() * (other.total as f64) < (1.0 - it.upper()) * self.total as f64
+            })
+        };
+        10.0 * self.value() < other.value() && is_proven()
+    }
+}
+
+/// Compares the counts of predicted classes.
+#[must_use]
+pub fn class_difference(stable: &Histogram, candidate: &Histogram) -> Option<OutputDifference> {
+    if stable.total().min(candidate.total()) < SAMPLES_MIN {
+        return None;
+    }
+    let [stable_total, total] = [stable, candidate].map(Histogram::total);
+    let differs = |class: &i32| {
+        let before = Share { count: stable.count(*class), total: stable_total };
+        let now = Share { count: candidate.count(*class), total };
+        let is_lost = stable.0.len() <= CLASSES_MAX && now.vanishes(before);
+        (is_lost || now.value() > MARGIN && now.exceeds(before)).then_some(OutputDifference::Class {
+            class: *class,
+            stable: before,
+            candidate: now,
+        })
+    };
+    stable.0.keys().chain(candidate.0.keys()).find_map(differs)
+}
+
+/// Compares the values of one output, which are counted by [`bucket`].
+#[must_use]
+pub fn number_difference(
+    stable: &Histogram,
+    candidate: &Histogram,
+    has_classes: bool,
+) -> Option<OutputDifference> {
+    if stable.total().min(candidate.total()) < SAMPLES_MIN {
+        return None;
+    }
+    let varied = Share { count: stable.total() - stable.0.values().max()?, total: stable.total() };
+    if candidate.0.len() == 1 && (Share { count: 0, total: candidate.total() }).vanishes(varied) {
+        return Some(OutputDifference::Constant);
+    }
+    let [before, now] = [stable, candidate].map(Histogram::outside_0_to_1);
+    if has_classes && before.count == 0 && before.vanishes(now) {
+        return Some(OutputDifference::Range { stable: before, candidate: now });
+    }
+
+    // Differences below an eighth of the scale do not matter.
+    let start_min = (stable.scale() - 3 * OCTAVE).max(OCTAVE + 1);
+    [(true, 1), (false, 1), (true, -1), (false, -1)].into_iter().find_map(|(is_candidate_larger, sign)| {
+        let [one, other] = if is_candidate_larger { [candidate, stable] } else { [stable, candidate] };
+        let starts = one.0.keys().map(|bucket| bucket * sign).filter(|start| *start >= start_min);
+        let shares = starts.map(|start| {
+            (start, one.share(|it| it * sign >= start), other.share(|it| it * sign >= start - OCTAVE))
+        });
+        let gap = |(_, larger, smaller): &(i32, Share, Share)| larger.value() - smaller.value();
+        let (start, larger, smaller) = shares.max_by(|one, other| gap(one).total_cmp(&gap(other)))?;
+        let bound = f64::from(sign) * lower_bound(start);
+        larger.exceeds(smaller).then_some(OutputDifference::Scale {
+            is_candidate_larger,
+            bound,
+            larger,
+            smaller,
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+
+    /// `bucket_of` gets uniform numbers from 0 to 1.
+    fn drawn(random: &mut StdRng, samples: u64, bucket_of: impl Fn(f64) -> i32) -> Histogram {
+        let mut histogram = Histogram::default();
+        (0..samples).for_each(|_| histogram.add(bucket_of(random.random()), 1));
+        histogram
+    }
+
+    fn price(uniform: f64) -> f64 {
+        200.0 * (uniform / (1.0 - uniform)).powf(0.25)
+    }
+
+    #[test]
+    fn a_bucket_begins_at_most_a_sixteenth_below_its_numbers() {
+        for value in [1e-12, 0.3, 1.0, 416.0, 431.9, 2e12] {
+            let bound = lower_bound(bucket(value));
+            assert!(bound <= value && value < bound * 1.0625, "{value}: {bound}");
+            assert_eq!(bucket(-value), -bucket(value));
+        }
+        assert_eq!([0.0, 1e-20, 1e300].map(bucket), [0, 0, bucket(1e20)]);
+    }
+
+    #[test]
+    fn each_gross_difference_is_found() {
+        let random = &mut StdRng::seed_from_u64(1);
+        type Output = fn(f64) -> f64;
+        let cases: [(Output, Output, &str); 7] = [
+            (price, |_| 200.0, "Constant"),
+            (|it| it * it, |it| 100.0 * it * it, "Range"),
+            (price, |it| 10.0 * price(it), "Scale { is_candidate_larger: true"),
+            (price, |it| price(it) / 100.0, "Scale { is_candidate_larger: false"),
+            (price, |it| price(it).ln(), "Scale { is_candidate_larger: false"),
+            (|it| -price(it), |it| -10.0 * price(it), "Scale { is_candidate_larger: true, bound: -"),
+            (|it| it.powi(8), |it| 1.0 - it.powi(8), "Scale"),
+        ];
+        for (stable, candidate, expected) in cases {
+            let stable = drawn(random, 900, |it| bucket(stable(it)));
+            let found = number_difference(&stable, &drawn(random, 100, |it| bucket(candidate(it))), true);
+            assert!(format!("{found:?}").starts_with(&format!("Some({expected}")), "{expected}: {found:?}");
+        }
+
+        let classes = |random: &mut StdRng, positives: f64| drawn(random, 600, |it| (it < positives).into());
+        for (before, now) in [(0.05, 0.0), (0.005, 0.995), (0.3, 0.7)] {
+            assert!(class_difference(&classes(random, before), &classes(random, now)).is_some(), "{before}");
+        }
+        assert_eq!(class_difference(&classes(random, 0.5), &drawn(random, SAMPLES_MIN - 1, |_| 0)), None);
+    }
+
+    #[test]
+    fn none_of_a_thousand_similar_pairs_differs() {
+        let random = &mut StdRng::seed_from_u64(2);
+        for _ in 0..1_000 {
+            let [samples, stable_samples] = [(); 2].map(|()| random.random_range(30..400));
+            let factor = random.random_range(0.75..1.33);
+            let positives = 0.5 / f64::from(random.random_range(1..100));
+            let stable = drawn(random, stable_samples, |it| bucket(price(it)));
+            let candidate = drawn(random, samples, |it| bucket(factor * price(it)));
+            assert_eq!(number_difference(&stable, &candidate, false), None);
+            let stable = drawn(random, stable_samples, |it| (it < positives).into());
+            let candidate = drawn(random, samples, |it| (it < factor * positives).into());
+            assert_eq!(class_difference(&stable, &candidate), None);
+        }
+    }
+}
