@@ -9,6 +9,7 @@
 pub(crate) mod cluster_store;
 pub mod cluster_traffic;
 mod cluster_windows;
+pub mod copy_details;
 pub mod draw_counts;
 pub mod drops;
 pub mod exposure_recorder;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use starling_domain::codec::thaw;
+use starling_domain::models::OutputClasses;
 use starling_domain::routes::shadows::Comparison;
 use starling_monitoring::inference_log::quality::not_replayed_reason;
 use starling_monitoring::inference_log::replay::{REPLAYED_DAYS, ReplayCounts, ReplayProblem, ReplayWork};
@@ -22,7 +23,9 @@ use starling_rows::scoring::RowReceiver;
 use starling_rows::source::RecordBatch;
 use starling_rows::{RowsError, features};
 use starling_serving::shadowing::comparison::compare;
+use starling_serving::traffic::non_finite::CountsByOutput;
 use starling_statistics::verdict::COMPARED_SHARE_MIN;
+use starling_tensors::non_finite;
 
 use crate::ScoringError;
 use crate::drift::run_query;
@@ -43,7 +46,6 @@ pub(super) async fn run(task: ReplayWork) -> Result<ReplayCounts, ReplayProblem>
     };
 
     let candidate = load(&loader, CANDIDATE).await?;
-    let stable = if request.agreement.is_some() { Some(load(&loader, STABLE).await?) } else { None };
 
     // The query takes the newest rows. Those are one end of a file, which may be sorted, so the sample is random.
     let wanted = loader.comparison.replay_rows_max;
@@ -52,16 +54,65 @@ pub(super) async fn run(task: ReplayWork) -> Result<ReplayCounts, ReplayProblem>
     let file = run_query(&tables, query).await.map_err(failed)?;
     let log = FetchedLog::open(file.path()).await.map_err(failed)?;
 
-    let (scored, skipped) = score(&log, &candidate, label).await?;
+    let (counting, non_finite) = counting_non_finite(&candidate);
+    let (scored, skipped) = score(&log, &counting, label).await?;
     let is_full = rows >= wanted as u64;
-    let counts = ReplayCounts { scored, refused: skipped.refused, is_full, ..ReplayCounts::default() };
-    let (Some(stable), Some(agreement)) = (stable, request.agreement) else { return Ok(counts) };
+    let mut counts = ReplayCounts { scored, refused: skipped.refused, is_full, ..ReplayCounts::default() };
+    let mut non_finite = non_finite.lock().clone();
+    if request.agreement.is_none() && non_finite.largest().is_none() {
+        return Ok(counts);
+    }
 
-    let counts = Arc::new(Mutex::new(counts));
-    let comparison = thaw("comparison", &agreement).map_err(failed)?;
-    let pair = counting_pair(stable, candidate, comparison, request.nan_is_missing, Arc::clone(&counts));
-    score(&log, &pair, &loader.comparison.baseline.version).await?;
-    Ok(*counts.lock())
+    let stable = load(&loader, STABLE).await?;
+    let stable_label = &loader.comparison.baseline.version;
+    if non_finite.largest().is_some() {
+        // NaN may be an ordinary null, in both versions or in a new optional output.
+        let (counting, usual) = counting_non_finite(&stable);
+        score(&log, &counting, stable_label).await?;
+        non_finite.0.retain(|name, _| stable.model.outputs().iter().any(|output| output.name == *name));
+        non_finite = non_finite.without(&usual.lock());
+    }
+    if let Some(agreement) = request.agreement {
+        let shared = Arc::new(Mutex::new(counts));
+        let comparison = thaw("comparison", &agreement).map_err(failed)?;
+        let classes = thaw("classes", &request.classes).map_err(failed)?;
+        let pair = counting_pair(
+            stable,
+            candidate,
+            comparison,
+            classes,
+            request.nan_is_missing,
+            Arc::clone(&shared),
+        );
+        score(&log, &pair, stable_label).await?;
+        counts = shared.lock().clone();
+    }
+    counts.details.non_finite = non_finite;
+    Ok(counts)
+}
+
+/// Returns a model that counts the rows with NaN or infinity in each output.
+fn counting_non_finite(replayed: &ReplayedModel) -> (ReplayedModel, Arc<Mutex<CountsByOutput>>) {
+    let counts = Arc::new(Mutex::new(CountsByOutput::default()));
+    let shared = Arc::clone(&counts);
+    let takes_many_rows = replayed.model.takes_many_rows();
+    let count = move |outputs: Vec<Tensor>| {
+        let is_affected = |tensor: &&Tensor| non_finite::count(tensor.element, &tensor.raw) > 0;
+        for output in outputs.iter().filter(is_affected) {
+            let rows = output.split_rows(row_count(&outputs, takes_many_rows));
+            shared.lock().add(&output.name, rows.iter().filter(is_affected).count() as u64);
+        }
+        outputs
+    };
+    (
+        ReplayedModel { model: Arc::new(MapOutputs(Arc::clone(&replayed.model), count)), ..replayed.clone() },
+        counts,
+    )
+}
+
+fn row_count(outputs: &[Tensor], takes_many_rows: bool) -> usize {
+    let first_axis = outputs.first().and_then(|output| output.shape.first());
+    if takes_many_rows { first_axis.map_or(1, |rows| *rows as usize) } else { 1 }
 }
 
 /// Returns the SQL condition for the rows to replay, and their number; `None` if there are none. Rows that the
@@ -136,19 +187,20 @@ fn counting_pair(
     stable: ReplayedModel,
     candidate: ReplayedModel,
     comparison: Comparison,
+    classes: Vec<OutputClasses>,
     nan_is_missing: bool,
     counts: Arc<Mutex<ReplayCounts>>,
 ) -> ReplayedModel {
     let pair = ModelPair::separate(Arc::clone(&stable.model), Arc::clone(&candidate.model));
     let takes_many_rows = pair.takes_many_rows();
     let count = move |outputs: Vec<Tensor>| {
-        let first_axis = outputs.first().and_then(|output| output.shape.first());
-        let rows = if takes_many_rows { first_axis.map_or(1, |rows| *rows as usize) } else { 1 };
+        let rows = row_count(&outputs, takes_many_rows);
         let [live, shadow] = ModelPair::outputs_by_model(&outputs).map(|outputs| responses(&outputs, rows));
         for (live, shadow) in live.iter().zip(&shadow) {
-            let verdicts = compare(live, shadow, &comparison, nan_is_missing);
+            let (verdicts, details) = compare(live, shadow, &comparison, &classes, nan_is_missing);
             let mut counts = counts.lock();
             counts.compared += 1;
+            counts.details.merge(&details);
             counts.agreed += u64::from(verdicts.iter().all(|verdict| verdict.difference.is_none()));
         }
         outputs

@@ -1,6 +1,7 @@
 //! Runs a rollout's candidate on the rows that batch jobs have logged, so that gates have counts without requests.
 
 use serde::{Deserialize, Serialize};
+use starling_serving::traffic::copy_details::CopyDetails;
 
 use super::node_log::{InferenceLog, call_worker, captures};
 use super::quality::{ComparisonRequest, MEASURING};
@@ -22,6 +23,8 @@ pub struct ReplayRequest {
     pub agreement: Option<Vec<u8>>,
     /// Whether a NaN of both versions agrees, as it does for shadows of a remote service.
     pub nan_is_missing: bool,
+    /// The encoded classes of the stable version.
+    pub classes: Vec<u8>,
 }
 
 /// A request together with everything that only the inference log knows.
@@ -37,7 +40,7 @@ pub struct ReplayWork {
     pub dropped: Vec<String>,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ReplayCounts {
     /// Rows that the candidate has scored.
@@ -47,6 +50,8 @@ pub struct ReplayCounts {
     /// Rows that both versions have scored, and those of them on which they agree.
     pub compared: u64,
     pub agreed: u64,
+    /// Its `non_finite` has the rows beyond those of the stable version.
+    pub details: CopyDetails,
     /// Whether the log has enough rows for the whole sample, so that later runs would add nothing.
     pub is_full: bool,
 }

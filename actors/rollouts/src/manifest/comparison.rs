@@ -36,7 +36,8 @@ pub enum ComparisonForm {
 pub enum AgreementForm {
     /// The same bytes.
     Exact {},
-    /// In each row, the greatest number is at the same index.
+    /// In each row, the greatest number is at the same index. Unless it is given for a named output, that applies only
+    /// to the scores of classes.
     TopOne {},
     /// Each number is near the live one.
     Tolerance {
@@ -72,8 +73,8 @@ impl From<AgreementForm> for Agreement {
             AgreementForm::TopOne {} => Self::TopOne,
             AgreementForm::Ignore {} => Self::Ignore,
             AgreementForm::Tolerance { absolute, relative } => Self::Tolerance {
-                absolute_nano: absolute.map_or(1_000, |nano| nano.0),
-                relative_nano: relative.map_or(1_000_000, |nano| nano.0),
+                absolute_nano: absolute.map_or(Self::ABSOLUTE_NANO, |nano| nano.0),
+                relative_nano: relative.map_or(Self::RELATIVE_NANO, |nano| nano.0),
             },
             AgreementForm::Distance { max } => {
                 let default = || PartsPerMillion::new(10_000).unwrap_or_default();

@@ -109,7 +109,8 @@ impl GateResult {
             format!("; {output} is NaN or infinite in {} {unit}", it.responses)
         });
         let details = unmatched.or(non_finite).unwrap_or_default();
-        format!("{name}: {}: {verdict}{reason}{details}{advice}", finding.numbers())
+        let notes = String::from_iter(self.notes.iter().flat_map(|note| ["; ", note]));
+        format!("{name}: {}: {verdict}{reason}{details}{notes}{advice}", finding.numbers())
     }
 
     fn name_and_quantity(&self) -> (String, Quantity) {
@@ -280,6 +281,7 @@ mod tests {
             uses_earlier_traffic: false,
             excess: None,
             non_finite: None,
+            notes: Vec::new(),
             is_replayed: false,
             stable: STABLE,
             rewards_are_rates: false,

@@ -10,10 +10,11 @@ use starling_domain::rollouts::Measure;
 use starling_domain::rollouts::quality::{QualityOutcome, VerdictReason};
 use starling_domain::rollouts::spec::{Gate, GateTest, Micro, Millis, RewardKind};
 use starling_domain::rollouts::stages::Stage;
-use starling_domain::{LogTime, Ordinal, PartsPerMillion, Rollout};
+use starling_domain::{LogTime, Model, Ordinal, PartsPerMillion, Rollout};
 use starling_monitoring::inference_log::replay::ReplayCounts;
 use starling_resources::reward_scale::metric_of;
 use starling_serving::traffic::TrafficCell;
+use starling_serving::traffic::copy_details::CopyDetails;
 use starling_serving::traffic::latency_sketch::{LatencySketch, RELATIVE_ACCURACY};
 use starling_statistics::bandits::BatchNumber;
 use starling_statistics::bandits::periods::by_period;
@@ -25,6 +26,7 @@ use starling_statistics::verdict::{
 };
 use starling_statistics::{Alpha, Probability};
 
+use super::class_agreement;
 use super::lookback::LastWindow;
 use super::measures::{Measures, weights_in_force};
 use super::non_finite::Affected;
@@ -53,6 +55,8 @@ pub struct GateResult {
     pub excess: Option<Excess>,
     /// The output whose values that are not finite are among the numbers.
     pub non_finite: Option<Affected>,
+    /// Further findings for the gate's line.
+    pub notes: Vec<String>,
     /// The numbers count the replayed rows of jobs, and not requests.
     pub is_replayed: bool,
     /// The version that this one is compared with.
@@ -103,6 +107,7 @@ pub fn gates_of<'a>(rollout: &'a Rollout, stage: &'a Stage) -> impl Iterator<Ite
 /// each new verdict is combined with.
 pub fn judge(
     rollout: &Rollout,
+    model: &Model,
     stage: &Stage,
     measures: &Measures,
     last_windows: &BTreeMap<Millis, LastWindow>,
@@ -147,7 +152,26 @@ pub fn judge(
                 .judge_replay(gate)
                 .filter(|replayed| !fails_live && (has_few_requests || replayed.verdict == Verdict::Fail));
             let is_replayed = replayed.is_some();
-            let (judgement, span) = replayed.map_or((judgement, span), |it| (it, GateWindow::Stage));
+            let (mut judgement, span) = replayed.map_or((judgement, span), |it| (it, GateWindow::Stage));
+            let details = context.details(is_replayed);
+            let non_finite = if is_replayed {
+                gate.test.error_limit().and_then(|_| Affected::largest(&details?.non_finite))
+            } else {
+                non_finite
+            };
+            let notes = match (gate.test, details) {
+                (GateTest::Agreement { min }, Some(details)) => {
+                    let declared = model.versions.get(&rollout.stable()).and_then(|it| it.classes.as_deref());
+                    class_agreement::apply(
+                        &mut judgement,
+                        details,
+                        min.get(),
+                        &gate_requirements(gate),
+                        declared.unwrap_or_default(),
+                    )
+                }
+                _ => Vec::new(),
+            };
             let effect = if is_replayed {
                 GateEffect::Decides
             } else {
@@ -171,7 +195,8 @@ pub fn judge(
                 effect,
                 uses_earlier_traffic,
                 excess,
-                non_finite: if is_replayed { None } else { non_finite },
+                non_finite,
+                notes,
                 is_replayed,
                 stable: rollout.stable(),
                 rewards_are_rates,
@@ -319,11 +344,12 @@ impl GateInput<'_> {
 
     /// Returns the number of errors, and that of all requests or copies.
     fn errors(&self) -> (u64, u64) {
-        if self.is_shadowed() {
+        let (errors, requests) = if self.is_shadowed() {
             let copies = self.measures.copies.get(&self.version);
-            return copies.map_or((0, 0), |copies| (copies.errors, copies.compared + copies.errors));
-        }
-        let (errors, requests) = errors_of(self.measures.requests.get(&self.version));
+            copies.map_or((0, 0), |copies| (copies.errors, copies.compared + copies.errors))
+        } else {
+            errors_of(self.measures.requests.get(&self.version))
+        };
         (requests.min(errors + self.non_finite_errors().map_or(0, |it| it.responses)), requests)
     }
 
@@ -334,6 +360,9 @@ impl GateInput<'_> {
 
     /// NaN is an error in an output in which the stable version has never had it.
     fn non_finite_errors(&self) -> Option<Affected> {
+        if self.is_shadowed() {
+            return Affected::largest(&self.details(false)?.non_finite);
+        }
         self.affected_outputs().into_iter().find(|it| it.stable_responses == 0)
     }
 
@@ -401,8 +430,17 @@ impl GateInput<'_> {
         }
     }
 
-    fn replayed(&self) -> Option<ReplayCounts> {
+    fn replayed(&self) -> Option<&ReplayCounts> {
         self.measures.replayed_in(self.stage)
+    }
+
+    /// The details of the replayed rows, or else those of the copies.
+    fn details(&self, is_replayed: bool) -> Option<&CopyDetails> {
+        if is_replayed {
+            Some(&self.replayed()?.details)
+        } else {
+            Some(&self.measures.copies.get(&self.version)?.details)
+        }
     }
 
     /// Returns `None` if there are no replayed rows, or they say nothing about this gate.
@@ -410,13 +448,13 @@ impl GateInput<'_> {
         let counts = self.replayed()?;
         let settings = gate_requirements(gate);
         let rows = counts.rows();
+        let errors =
+            rows.min(counts.refused + counts.details.non_finite.largest().map_or(0, |(_, rows)| rows));
         match gate.test {
-            GateTest::ErrorRate { max } => {
-                Some(error_rate(counts.refused, rows, probability(max), &settings))
-            }
+            GateTest::ErrorRate { max } => Some(error_rate(errors, rows, probability(max), &settings)),
             // A job logs only the rows that it has scored.
             GateTest::ErrorRateDifference { max } => {
-                Some(rate_difference(0, rows, counts.refused, rows, share(max), &settings))
+                Some(rate_difference(0, rows, errors, rows, share(max), &settings))
             }
             GateTest::Agreement { min } if self.is_shadowed() => {
                 Some(agreement(counts.agreed, counts.compared, probability(min), &settings))

@@ -133,9 +133,9 @@ impl Measures {
     }
 
     /// The counts of the stage's replay, if it had any rows.
-    pub(super) fn replayed_in(&self, stage: &Stage) -> Option<ReplayCounts> {
+    pub(super) fn replayed_in(&self, stage: &Stage) -> Option<&ReplayCounts> {
         match self.replay_in(stage)? {
-            Replay::Done(counts) if counts.rows() > 0 => Some(*counts),
+            Replay::Done(counts) if counts.rows() > 0 => Some(counts),
             _ => None,
         }
     }

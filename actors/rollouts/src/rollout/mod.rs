@@ -5,6 +5,7 @@
 
 pub mod approvals;
 pub mod bandit_analysis;
+mod class_agreement;
 pub mod controller;
 mod describe;
 pub mod experiment_analysis;

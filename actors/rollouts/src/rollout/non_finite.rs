@@ -3,7 +3,7 @@
 
 use starling_domain::{Model, Ordinal};
 use starling_serving::routing::routing_table::VersionId;
-use starling_serving::traffic::non_finite::NonFinite;
+use starling_serving::traffic::non_finite::{CountsByOutput, NonFinite};
 use starling_serving::traffic::stage_traffic::Traffic;
 use starling_serving::traffic::{CellKey, TrafficCell};
 
@@ -27,6 +27,14 @@ pub struct Affected {
     pub stable_responses: u64,
 }
 
+impl Affected {
+    /// The most frequent of the outputs that were finite in the stable version's responses to the same rows.
+    pub(super) fn largest(counts: &CountsByOutput) -> Option<Self> {
+        let (output, responses) = counts.largest()?;
+        Some(Self { output: Some(output.to_owned()), responses, stable_responses: 0 })
+    }
+}
+
 impl Baseline {
     pub(super) fn new(model: &Model, stable: Ordinal, traffic: &Traffic) -> Self {
         let outputs = model.versions.get(&stable).into_iter().flat_map(|version| &version.signature.outputs);
@@ -47,8 +55,8 @@ impl Baseline {
         let own = &candidate.non_finite;
         let by_name = |name: &String| Affected {
             output: Some(name.clone()),
-            responses: own.in_output(name),
-            stable_responses: self.counts.in_output(name),
+            responses: own.by_output.get(name),
+            stable_responses: self.counts.by_output.get(name),
         };
         let mut affected = if self.responses < RESPONSES_MIN {
             vec![Affected { output: None, responses: own.scores, stable_responses: self.counts.scores }]
@@ -75,7 +83,7 @@ mod tests {
         world.requests(version, responses, 0, Duration::from_millis(1));
         let key = world.traffic.requests.keys().copied().rfind(|key| key.version.ordinal == version).unwrap();
         let scores = if output == "y" { affected } else { 0 };
-        let found = NonFinite { scores, by_output: [(output.to_owned(), affected)].into() };
+        let found = NonFinite { scores, by_output: CountsByOutput([(output.to_owned(), affected)].into()) };
         world.traffic.requests.get_mut(&key).unwrap().non_finite.merge(&found);
     }
 

@@ -162,7 +162,7 @@ pub fn plan(input: &PlanInput<'_>) -> RolloutPlan {
     let with_counts =
         |window| Some((window, memory.lookback.last_window(rollout, window, input.measures, input.now)?));
     let last_windows = windows().filter_map(with_counts).collect();
-    let gates = judge(rollout, &stage, input.measures, &last_windows, &memory.streaks);
+    let gates = judge(rollout, input.model, &stage, input.measures, &last_windows, &memory.streaks);
     let arms = arms::analyze(input, &memory.p_values);
     // A step is deferred if it would give traffic to a version that no live node has loaded.
     let decided = absent::defer(input, decide(input, &stage, &gates, &arms, memory.was_held_for_declines));

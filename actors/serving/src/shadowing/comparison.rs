@@ -16,6 +16,10 @@
 //!   other than 1, agrees with nothing. Values that are not floating-point numbers must be equal.
 //! * *ignore*: the output gets no verdict.
 //!
+//! By default, the scores of all classes are compared by *top-one*, and other floats by the default *tolerance*. A
+//! single score next to a predicted class only has to be between 0 and 1. NaN agrees with NaN, and other values must
+//! be equal.
+//!
 //! Except under *exact*, two strings that are JSON lists or objects are compared as values, with the rule's tolerance for
 //! their numbers.
 //!
@@ -25,18 +29,27 @@
 use std::ops::Range;
 
 use serde_json::Value;
-use starling_domain::models::DataType;
+use starling_domain::models::{DataType, OutputClasses};
 use starling_domain::routes::shadows::{Agreement, Comparison};
 use starling_engine::message_tensors::{MessageTensor, outputs};
+use starling_engine::outputs::output_classes::for_columns;
+use starling_engine::outputs::score::is_label;
 use starling_proto::inference::ModelInferResponse;
 use starling_tensors::elements::{Elements, float, integer, show};
-use starling_tensors::python_json;
+use starling_tensors::{non_finite, python_json};
 
-/// Allowed error in the sum of a distribution. Half-precision numbers are this inexact.
-const SUM_TOLERANCE: f64 = 0.01;
+use crate::predicted_class::{
+    self, ClassSource, first_greatest, floats, is_class_matrix, is_distribution, row_width,
+};
+use crate::traffic::copy_details::CopyDetails;
+
+/// The classes of further rows of a response are not counted.
+const CLASS_ROWS_MAX: usize = 64;
 /// Margin so that two distributions at exactly the allowed distance still agree.
 const DISTANCE_ROUNDING: f64 = 1e-6;
 const NANO: f64 = 1e-9;
+const DEFAULT_TOLERANCE: Agreement =
+    Agreement::Tolerance { absolute_nano: Agreement::ABSOLUTE_NANO, relative_nano: Agreement::RELATIVE_NANO };
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct OutputVerdict {
@@ -84,30 +97,93 @@ pub enum OutputMismatch {
 }
 
 /// Returns one verdict for each output of either response that is not ignored, sorted by name. The responses
-/// agree if every output does.
+/// agree if every output does. `declared` has the live version's names for its classes.
 pub fn compare(
     live: &ModelInferResponse,
     shadow: &ModelInferResponse,
     comparison: &Comparison,
+    declared: &[OutputClasses],
     nan_is_missing: bool,
-) -> Vec<OutputVerdict> {
-    let live = outputs(live);
-    let mut shadow = outputs(shadow);
+) -> (Vec<OutputVerdict>, CopyDetails) {
+    let [mut live, mut shadow] = [live, shadow].map(outputs);
+    // A lone probability says nothing about the threshold that callers apply.
+    let class_output =
+        predicted_class::find(&live, declared).filter(|(source, _)| *source != ClassSource::Side);
+    for outputs in [&mut live, &mut shadow] {
+        outputs.retain(|name, _| comparison.rule_for(name) != Agreement::Ignore);
+    }
+
+    let mut details = CopyDetails::default();
     let mut verdicts = Vec::with_capacity(live.len());
-    for (name, live) in &live {
-        let rule = comparison.rule_for(name);
-        let difference = match shadow.remove(name) {
-            Some(shadow) => difference(live, &shadow, rule, nan_is_missing),
-            None => Some(OutputMismatch::Missing),
+    for (name, live) in live {
+        let output = name.to_owned();
+        let Some(shadow) = shadow.remove(name) else {
+            verdicts.push(OutputVerdict { output, difference: Some(OutputMismatch::Missing) });
+            continue;
         };
-        verdicts.push(OutputVerdict { output: (*name).to_owned(), difference });
+        let is_default = comparison.has_default_rule(name);
+        let rule = if is_default {
+            default_rule(name, [&live, &shadow], declared, class_output.is_some())
+        } else {
+            comparison.rule_for(name)
+        };
+        let difference = difference(&live, &shadow, rule, nan_is_missing || is_default);
+
+        if is_default
+            && rule == DEFAULT_TOLERANCE
+            && matches!(difference, Some(OutputMismatch::Values { .. }))
+        {
+            details.beyond_default.add(name, 1);
+        }
+        details.non_finite.add(name, u64::from(is_finite(&live) && !is_finite(&shadow)));
+        if let Some((source, _)) = class_output.filter(|(_, output)| *output == name) {
+            let [classes, others] =
+                [&live, &shadow].map(|it| source.read(it, for_columns(declared, name), CLASS_ROWS_MAX));
+            for (row, class) in classes.iter().enumerate() {
+                let Some(id) = *class else { continue };
+                details.rows_by_class.add(id, 1);
+                details
+                    .agreed_by_class
+                    .add(id, u64::from(difference.is_none() || others.get(row) == Some(class)));
+            }
+        }
+        verdicts.push(OutputVerdict { output, difference });
     }
     for name in shadow.into_keys() {
         verdicts.push(OutputVerdict { output: name.to_owned(), difference: Some(OutputMismatch::Extra) });
     }
-    verdicts.retain(|verdict| comparison.rule_for(&verdict.output) != Agreement::Ignore);
     verdicts.sort_by(|left, right| left.output.cmp(&right.output));
-    verdicts
+    (verdicts, details)
+}
+
+fn default_rule(
+    name: &str,
+    [live, shadow]: [&MessageTensor<'_>; 2],
+    declared: &[OutputClasses],
+    has_class: bool,
+) -> Agreement {
+    let is_score =
+        |it: &MessageTensor<'_>| row_width(it) == 1 && floats(it).iter().all(|it| (0.0..=1.0).contains(it));
+    if is_class_matrix(name, live, declared) {
+        Agreement::TopOne
+    } else if is_label(name) || !live.data_type().is_some_and(DataType::is_float) {
+        if row_width(live) == 1 {
+            Agreement::TopOne
+        } else {
+            Agreement::Tolerance { absolute_nano: 0, relative_nano: 0 }
+        }
+    } else if has_class && is_score(live) && is_score(shadow) {
+        Agreement::Ignore
+    } else {
+        DEFAULT_TOLERANCE
+    }
+}
+
+fn is_finite(tensor: &MessageTensor<'_>) -> bool {
+    tensor
+        .data_type()
+        .zip(tensor.raw.as_ref())
+        .is_none_or(|(data_type, raw)| non_finite::count(data_type, raw) == 0)
 }
 
 impl OutputMismatch {
@@ -336,10 +412,7 @@ impl Pair<'_> {
 
     fn distribution(&self, elements: &Elements<'_>, row: &Range<usize>) -> Option<Vec<f64>> {
         let numbers = self.numbers(elements, row)?;
-        let sum: f64 = numbers.iter().sum();
-        let is_distribution =
-            numbers.iter().all(|number| *number >= 0.0) && (sum - 1.0).abs() <= SUM_TOLERANCE;
-        is_distribution.then_some(numbers)
+        is_distribution(&numbers).then_some(numbers)
     }
 
     fn numbers(&self, elements: &Elements<'_>, row: &Range<usize>) -> Option<Vec<f64>> {
@@ -351,19 +424,6 @@ impl Pair<'_> {
         let row_len = row_len.max(1);
         (0..self.live.len() / row_len).map(move |index| index * row_len..(index + 1) * row_len)
     }
-}
-
-/// `None` if the row is empty or contains a value that cannot be compared.
-fn first_greatest<T: PartialOrd>(row: &[T]) -> Option<usize> {
-    let mut greatest = 0;
-    for (index, value) in row.iter().enumerate() {
-        match value.partial_cmp(&row[greatest]) {
-            None => return None,
-            Some(std::cmp::Ordering::Greater) => greatest = index,
-            Some(_) => {}
-        }
-    }
-    (!row.is_empty()).then_some(greatest)
 }
 
 #[cfg(test)]

@@ -260,11 +260,16 @@ impl Copier {
         // A version with a contract is a remote service or replaces one. A number that a service omits is NaN.
         let live = &original.version;
         let nan_is_missing = live.schema.contract(live.id.ordinal).is_some() || is_relayed(&live_response);
-        let verdicts = compare(&live_response, &converted, &copy.shadow.comparison, nan_is_missing);
+        let classes = live.version.classes.as_deref().unwrap_or_default();
+        let (verdicts, details) =
+            compare(&live_response, &converted, &copy.shadow.comparison, classes, nan_is_missing);
         let agrees = |verdict: &OutputVerdict| verdict.difference.is_none();
         let outputs: Vec<_> =
             verdicts.iter().map(|verdict| (verdict.output.as_str(), agrees(verdict))).collect();
-        self.recorder.count(key_of(copy), |cell| cell.compared(&outputs, latency, original.latency));
+        self.recorder.count(key_of(copy), |cell| {
+            cell.compared(&outputs, latency, original.latency);
+            cell.details.merge(&details);
+        });
         if let Some(rules) = self.inference_logger.rules_for(&original.decision) {
             let describe_differences = |describe: fn(&OutputMismatch) -> String| {
                 let describe_output = |it: &OutputVerdict| {

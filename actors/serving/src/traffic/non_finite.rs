@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use starling_domain::models::DataType;
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::peer::node_report::NonFinite as Wire;
@@ -15,9 +16,12 @@ use crate::routing::routing_table::RoutedVersion;
 pub struct NonFinite {
     /// Responses whose score is affected. Without a clear score, all of their float outputs must be.
     pub scores: u64,
-    /// Responses by output, for up to [`OUTPUTS_MAX`] outputs.
-    pub by_output: BTreeMap<String, u64>,
+    pub by_output: CountsByOutput,
 }
+
+/// Responses by output, for up to [`OUTPUTS_MAX`] outputs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CountsByOutput(pub BTreeMap<String, u64>);
 
 /// The name of each float output, and whether it has NaN or infinity.
 fn float_outputs(response: &ModelInferResponse) -> impl Iterator<Item = (&str, bool)> {
@@ -51,44 +55,67 @@ impl NonFinite {
             None => version.score.is_none() && outputs.iter().all(|(_, is_affected)| *is_affected),
         };
         let mut found = Self { scores: u64::from(is_score_affected), ..Self::default() };
-        outputs.iter().filter(|(_, is_affected)| *is_affected).for_each(|(name, _)| found.add(name, 1));
+        outputs
+            .iter()
+            .filter(|(_, is_affected)| *is_affected)
+            .for_each(|(name, _)| found.by_output.add(name, 1));
         Some(Box::new(found))
     }
 
-    pub fn in_output(&self, name: &str) -> u64 {
-        self.by_output.get(truncate_name(name)).copied().unwrap_or(0)
+    pub fn merge(&mut self, other: &Self) {
+        self.scores = self.scores.saturating_add(other.scores);
+        self.by_output.merge(&other.by_output);
     }
 
-    fn add(&mut self, name: &str, responses: u64) {
+    pub(super) fn without(&self, before: &Self) -> Self {
+        Self {
+            scores: self.scores.saturating_sub(before.scores),
+            by_output: self.by_output.without(&before.by_output),
+        }
+    }
+
+    pub(super) fn to_wire(&self) -> Option<Wire> {
+        (!self.by_output.0.is_empty())
+            .then(|| Wire { scores: self.scores, by_output: self.by_output.0.clone() })
+    }
+
+    pub(super) fn from_wire(wire: &Wire) -> Self {
+        Self { scores: wire.scores, by_output: CountsByOutput(wire.by_output.clone()) }
+    }
+}
+
+impl CountsByOutput {
+    pub fn get(&self, name: &str) -> u64 {
+        self.0.get(truncate_name(name)).copied().unwrap_or(0)
+    }
+
+    pub fn add(&mut self, name: &str, responses: u64) {
         let name = truncate_name(name);
-        if responses > 0 && (self.by_output.len() < OUTPUTS_MAX || self.by_output.contains_key(name)) {
-            let known = self.by_output.entry(name.to_owned()).or_default();
+        if responses > 0 && (self.0.len() < OUTPUTS_MAX || self.0.contains_key(name)) {
+            let known = self.0.entry(name.to_owned()).or_default();
             *known = known.saturating_add(responses);
         }
     }
 
     pub fn merge(&mut self, other: &Self) {
-        self.scores = self.scores.saturating_add(other.scores);
-        other.by_output.iter().for_each(|(name, responses)| self.add(name, *responses));
+        other.0.iter().for_each(|(name, responses)| self.add(name, *responses));
     }
 
-    pub(super) fn without(&self, before: &Self) -> Self {
-        let mut added = Self { scores: self.scores.saturating_sub(before.scores), ..Self::default() };
-        for (name, responses) in &self.by_output {
-            added.add(name, responses.saturating_sub(before.in_output(name)));
-        }
-        added
+    /// The excess of each count over that in `other`.
+    #[must_use]
+    pub fn without(&self, other: &Self) -> Self {
+        let mut excess = Self::default();
+        self.0
+            .iter()
+            .for_each(|(name, responses)| excess.add(name, responses.saturating_sub(other.get(name))));
+        excess
     }
 
-    pub(super) fn to_wire(&self) -> Option<Wire> {
-        let outputs = self.by_output.keys().cloned().collect();
-        let responses = self.by_output.values().copied().collect();
-        (!self.by_output.is_empty()).then_some(Wire { scores: self.scores, outputs, responses })
-    }
-
-    pub(super) fn from_wire(wire: &Wire) -> Self {
-        let mut counts = Self { scores: wire.scores, ..Self::default() };
-        wire.outputs.iter().zip(&wire.responses).for_each(|(name, responses)| counts.add(name, *responses));
-        counts
+    /// The output with the largest count.
+    pub fn largest(&self) -> Option<(&str, u64)> {
+        self.0
+            .iter()
+            .map(|(name, responses)| (name.as_str(), *responses))
+            .max_by_key(|(_, responses)| *responses)
     }
 }

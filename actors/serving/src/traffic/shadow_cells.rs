@@ -9,6 +9,7 @@ use starling_domain::Ordinal;
 use starling_proto::peer::node_report::{ShadowCell as WireCell, shadow_cell};
 
 use crate::routing::routing_table::VersionId;
+use crate::traffic::copy_details::CopyDetails;
 use crate::traffic::in_use::InUse;
 use crate::traffic::latency_sketch::LatencySketch;
 use crate::traffic::{CELLS_MAX, CellKey, Counts, Ledger, StageStarts};
@@ -99,6 +100,7 @@ pub struct ShadowCell {
     pub dropped: BTreeMap<DropReason, u64>,
     /// Counts by output.
     pub outputs: BTreeMap<String, OutputCount>,
+    pub details: CopyDetails,
     /// Time from the start of a copy to the shadow's response. Copies yield to all other work, so this is
     /// longer than for a live request.
     pub latency: LatencySketch,
@@ -181,6 +183,7 @@ impl ShadowCell {
             declined: self.declined,
             dropped: self.dropped.iter().map(dropped).collect(),
             outputs: self.outputs.iter().map(output).collect(),
+            details: Some(self.details.to_wire()),
             latency: Some(self.latency.to_wire()),
             live_latency: Some(self.live_latency.to_wire()),
         }
@@ -194,6 +197,7 @@ impl ShadowCell {
             agreed: wire.agreed,
             errors: wire.errors,
             declined: wire.declined,
+            details: wire.details.clone().map(CopyDetails::from_wire).unwrap_or_default(),
             latency: wire.latency.as_ref().map(LatencySketch::from_wire).unwrap_or_default(),
             live_latency: wire.live_latency.as_ref().map(LatencySketch::from_wire).unwrap_or_default(),
             ..Self::default()
@@ -227,6 +231,7 @@ impl Counts for ShadowCell {
         for (name, count) in &other.outputs {
             self.add_output(name, *count);
         }
+        self.details.merge(&other.details);
         self.latency.merge(&other.latency);
         self.live_latency.merge(&other.live_latency);
     }

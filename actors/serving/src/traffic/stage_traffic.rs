@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use starling_domain::{Rollout, State};
 
+use super::copy_details::CopyDetails;
 use super::drops::Drops;
 use super::exposures::Exposures;
 use super::latency_sketch::LatencySketch;
@@ -30,6 +31,7 @@ pub struct CopyCounts {
     pub declined: u64,
     /// Copies that were not run.
     pub dropped: u64,
+    pub details: CopyDetails,
     /// Latency of the shadow's responses.
     pub latency: LatencySketch,
     /// Latency of the live responses to the same requests.
@@ -43,6 +45,7 @@ impl CopyCounts {
         self.errors = self.errors.saturating_add(other.errors);
         self.declined = self.declined.saturating_add(other.declined);
         self.dropped = self.dropped.saturating_add(other.dropped);
+        self.details.merge(&other.details);
         self.latency.merge(&other.latency);
         self.live_latency.merge(&other.live_latency);
     }
@@ -56,6 +59,11 @@ impl CopyCounts {
             errors: self.errors.saturating_sub(before.errors),
             declined: self.declined.saturating_sub(before.declined),
             dropped: self.dropped.saturating_sub(before.dropped),
+            // Gates read the other details for the whole stage.
+            details: CopyDetails {
+                non_finite: self.details.non_finite.without(&before.details.non_finite),
+                ..CopyDetails::default()
+            },
             latency: self.latency.without(&before.latency),
             live_latency: self.live_latency.without(&before.live_latency),
         }
@@ -70,6 +78,7 @@ impl From<&ShadowCell> for CopyCounts {
             errors: cell.errors,
             declined: cell.declined,
             dropped: cell.dropped_copies(),
+            details: cell.details.clone(),
             latency: cell.latency.clone(),
             live_latency: cell.live_latency.clone(),
         }

@@ -36,12 +36,18 @@ pub enum Agreement {
     Ignore,
 }
 
+impl Agreement {
+    /// The default distances of [`Self::Tolerance`].
+    pub const ABSOLUTE_NANO: u64 = 1_000;
+    pub const RELATIVE_NANO: u64 = 1_000_000;
+}
+
 /// Comparison of two responses. They agree if every output agrees.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Comparison {
     /// Comparisons by output name, sorted by name.
     pub outputs: Vec<(String, Agreement)>,
-    /// Comparison for all other outputs.
+    /// Comparison for all other outputs. [`Agreement::TopOne`] here stands for the rule that suits each output.
     pub others: Agreement,
 }
 
@@ -49,6 +55,10 @@ impl Comparison {
     pub fn rule_for(&self, output: &str) -> Agreement {
         let own = self.outputs.iter().find(|(name, _)| name == output);
         own.map_or(self.others, |(_, agreement)| *agreement)
+    }
+
+    pub fn has_default_rule(&self, output: &str) -> bool {
+        self.others == Agreement::TopOne && self.outputs.iter().all(|(name, _)| name != output)
     }
 
     pub(crate) fn ignores_outputs(&self) -> bool {

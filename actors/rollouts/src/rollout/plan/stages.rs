@@ -155,7 +155,7 @@ fn advance_or_finish(
 /// has approved the end of the stage and the candidate has declined no request.
 fn too_few_requests(input: &PlanInput<'_>, stage: &Stage) -> Option<String> {
     let candidate = *input.rollout.spec.candidate()?;
-    let replayed = input.measures.replayed_in(stage).unwrap_or_default();
+    let replayed = input.measures.replayed_in(stage).cloned().unwrap_or_default();
     let (have, rows, what) = match stage.kind {
         StageKind::Validate => {
             (input.measures.compared_count(candidate), replayed.compared, "copies compared")

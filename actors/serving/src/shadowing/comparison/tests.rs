@@ -12,7 +12,7 @@ fn compare(
     shadow: &ModelInferResponse,
     comparison: &Comparison,
 ) -> Vec<OutputVerdict> {
-    super::compare(live, shadow, comparison, false)
+    super::compare(live, shadow, comparison, &[], false).0
 }
 
 fn answer(outputs: &[(&str, &str, &[i64], Vec<u8>)]) -> ModelInferResponse {
@@ -61,7 +61,7 @@ fn difference_of(
     let verdicts = compare(
         &answer(&[("y", datatype, shape, live)]),
         &answer(&[("y", datatype, shape, shadow)]),
-        &others(rule),
+        &Comparison { outputs: vec![("y".to_owned(), rule)], others: Agreement::Exact },
     );
     assert_eq!(verdicts.len(), 1);
     verdicts.into_iter().next().unwrap().difference
@@ -149,7 +149,7 @@ fn a_number_that_a_service_omits_agrees_only_with_an_omitted_one() {
             for (live, shadow, agrees) in
                 [(&omitted, &omitted, true), (&omitted, &given, false), (&given, &omitted, false)]
             {
-                let verdicts = super::compare(live, shadow, &others(rule), true);
+                let (verdicts, _) = super::compare(live, shadow, &others(rule), &[], true);
                 assert_eq!(verdicts[0].difference.is_none(), agrees, "{rule:?}");
             }
         }
@@ -286,6 +286,44 @@ fn each_output_has_its_own_rule_or_that_of_the_others() {
         .map(|verdict| verdict.output)
         .collect();
     assert_eq!(differing, ["scores"]);
+}
+
+#[test]
+fn the_default_rule_depends_on_the_output() {
+    let agrees = |has_label: bool, name: &str, live: &[f32], shadow: &[f32]| {
+        let shape = [1, live.len() as i64];
+        let [live, shadow] = [live, shadow].map(|values| {
+            let outputs = [(name, "FP32", &shape[..], fp32(values)), ("label", "INT64", &[1], int64(&[1]))];
+            answer(&outputs[..=usize::from(has_label)])
+        });
+        compare(&live, &shadow, &others(Agreement::TopOne)).iter().all(|it| it.difference.is_none())
+    };
+    assert!(agrees(false, "logits", &[-1.0, 2.0], &[3.0, 9.0]));
+    assert!(agrees(false, "output", &[0.1, 0.9], &[0.4, 0.6]));
+    assert!(!agrees(false, "output", &[0.1, 0.9], &[0.6, 0.4]));
+    assert!(!agrees(false, "quantiles", &[80.0, 130.0], &[800.0, 1_300.0]));
+    assert!(agrees(false, "quantiles", &[80.0, f32::NAN], &[80.01, f32::NAN]));
+    assert!(agrees(true, "risk", &[0.6], &[0.9]));
+    assert!(!agrees(true, "risk", &[0.6], &[60.0]));
+    assert!(!agrees(false, "risk", &[0.6], &[0.9]));
+
+    let [live, shadow] = [[3, 5], [8, 9]].map(|ids| answer(&[("ids", "INT64", &[1, 2], int64(&ids))]));
+    assert!(compare(&live, &shadow, &others(Agreement::TopOne))[0].difference.is_some());
+}
+
+#[test]
+fn rows_are_counted_by_live_class_and_new_nan_by_output() {
+    let [live, shadow] = [([0, 1, 1], 5.0), ([0, 0, 1], f32::NAN)].map(|(labels, amount)| {
+        answer(&[("label", "INT64", &[3], int64(&labels)), ("amount", "FP32", &[3], fp32(&[amount; 3]))])
+    });
+    let (_, details) = super::compare(&live, &shadow, &others(Agreement::TopOne), &[], false);
+    assert_eq!(details.rows_by_class.0, [(0, 1), (1, 2)].into());
+    assert_eq!(details.agreed_by_class.0, [(0, 1), (1, 1)].into());
+    assert_eq!(details.non_finite.largest(), Some(("amount", 1)));
+    assert_eq!(
+        super::compare(&live, &shadow, &others(Agreement::Ignore), &[], false).1,
+        CopyDetails::default()
+    );
 }
 
 fn rule() -> impl Strategy<Value = Agreement> {

@@ -96,6 +96,7 @@ async fn replay(
         jobs,
         versions: ComparisonRequest { replay_rows_max: sample_rows(rollout), ..versions },
         agreement: shadows.find(|shadow| shadow.when.is_empty()).map(|shadow| freeze(&shadow.comparison)),
+        classes: freeze(&stable.classes.as_deref().unwrap_or_default().to_vec()),
         nan_is_missing: starling_engine::remote::contract::Contract::from_version(stable)
             .is_some_and(|it| it.is_for_json()),
     };
