@@ -49,6 +49,7 @@ use super::traffic::in_use::InUse;
 use super::traffic::latency_sketch::LatencySketch;
 use super::traffic::non_finite::NonFinite;
 use crate::fault::Fault;
+use crate::output_samples::OutputSamples;
 use crate::sharded::Sharded;
 
 /// Number of epochs of one model that are kept separate.
@@ -95,6 +96,14 @@ pub struct TrafficCell {
     pub crowded: LatencySketch,
     /// The successful requests whose response has NaN or infinity.
     pub non_finite: NonFinite,
+    pub outputs: OutputSamples,
+}
+
+/// The counts that the contents of one response add.
+#[derive(Debug, Clone)]
+struct ResponseCounts {
+    non_finite: NonFinite,
+    outputs: OutputSamples,
 }
 
 /// Counts in a ledger, which must merge exactly in any order.
@@ -102,6 +111,8 @@ pub trait Counts: Clone + Default + Eq {
     fn merge(&mut self, other: &Self);
     /// Number of requests in this cell.
     fn requests(&self) -> u64;
+    /// Drops the counts that only the gates of the cell's own stage need.
+    fn drop_samples(&mut self) {}
 }
 
 /// Counts of one node, bounded in size. Clones share their cells, so cloning a ledger and comparing it with a
@@ -166,6 +177,7 @@ impl TrafficCell {
                 latency,
                 crowded,
                 non_finite,
+                outputs: OutputSamples::from_wire(&wire.outputs),
             },
         )
     }
@@ -198,9 +210,10 @@ impl TrafficCell {
         self.latency.merge(&other.latency);
         self.crowded.merge(&other.crowded);
         self.non_finite.merge(&other.non_finite);
+        self.outputs.merge(&other.outputs);
     }
 
-    /// The requests counted since `before`, an earlier state of this cell.
+    /// The requests counted since `before`, an earlier state of this cell. They have no samples of outputs.
     #[must_use]
     pub fn without(&self, before: &Self) -> Self {
         Self {
@@ -214,6 +227,7 @@ impl TrafficCell {
             latency: self.latency.without(&before.latency),
             crowded: self.crowded.without(&before.crowded),
             non_finite: self.non_finite.without(&before.non_finite),
+            outputs: OutputSamples::default(),
         }
     }
 }
@@ -225,6 +239,10 @@ impl Counts for TrafficCell {
 
     fn requests(&self) -> u64 {
         self.requests
+    }
+
+    fn drop_samples(&mut self) {
+        self.outputs = OutputSamples::default();
     }
 }
 
@@ -305,7 +323,11 @@ impl<C: Counts> Ledger<C> {
         }
         for (key, epoch) in merges {
             if let Some(cell) = self.cells.remove(&key) {
-                Arc::make_mut(self.cells.entry(CellKey { epoch, ..key }).or_default()).merge(&cell);
+                let merged = Arc::make_mut(self.cells.entry(CellKey { epoch, ..key }).or_default());
+                merged.merge(&cell);
+                if epoch == OLDER_EPOCHS {
+                    merged.drop_samples();
+                }
             }
         }
     }
@@ -359,6 +381,7 @@ impl Ledger<TrafficCell> {
             latency: Some(cell.latency.to_wire()),
             crowded: (cell.crowded.count() > 0).then(|| cell.crowded.to_wire()),
             non_finite: cell.non_finite.to_wire(),
+            outputs: cell.outputs.to_wire(),
         };
         self.cells().map(to_wire).collect()
     }
@@ -383,7 +406,7 @@ impl TrafficRecorder {
         outcome: RequestOutcome,
         lookups: LookupOutcome,
         is_in_stream_batch: bool,
-        non_finite: Option<&NonFinite>,
+        contents: Option<&ResponseCounts>,
     ) {
         let mut fresh = self.fresh.local();
         if fresh.len() >= CELLS_MAX && !fresh.contains_key(&key) {
@@ -395,8 +418,9 @@ impl TrafficRecorder {
         if is_in_stream_batch && let RequestOutcome::Answered(latency) = outcome {
             cell.crowded.record(latency);
         }
-        if let Some(non_finite) = non_finite {
-            cell.non_finite.merge(non_finite);
+        if let Some(contents) = contents {
+            cell.non_finite.merge(&contents.non_finite);
+            cell.outputs.merge(&contents.outputs);
         }
         cell.defaulted += u64::from(lookups == LookupOutcome::Defaulted);
         cell.lacking += u64::from(lookups == LookupOutcome::Lacking);

@@ -409,11 +409,11 @@ def reference_file(table: Any, folder: str, saved: "Saved | None") -> Any:
 
 
 def canary_template(percent: Any) -> dict[str, Any]:
-    """Its gate is that of `starling release` without a template."""
+    """Its gates are those of `starling release` without a template."""
     if isinstance(percent, bool) or not isinstance(percent, numbers.Real) or not 0 < float(percent) < 100:
         raise InvalidRequest("`canary` must be a percentage above 0 and below 100, such as 10")
     steps = [{"weight": f"{round(float(percent), 4):g}%", "pause": "untilApproved"}, {"weight": "100%"}]
-    spec = {"strategy": {"canary": {"steps": steps}}, "gates": [{"errorRate": {"max": "2%"}}]}
+    spec = {"strategy": {"canary": {"steps": steps}}}
     return {"apiVersion": "starling/v1", "kind": "Template", "metadata": {"name": "canary"}, "spec": spec}
 
 

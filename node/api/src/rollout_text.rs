@@ -147,6 +147,7 @@ fn gate_condition(gate: &RolloutGate) -> String {
         Some(Test::RewardDifference(test)) => {
             format!("rewardDifference >= {}", micro(-test.max_drop_micro))
         }
+        Some(Test::SimilarOutputs(_)) => "similarOutputs".to_owned(),
         Some(Test::Quality(test)) => {
             let metric = gate_metric(test);
             let metric = metric.as_ref().map_or("unknown", GateMetric::name);

@@ -19,6 +19,7 @@ use starling_raft::consensus::Consensus;
 use starling_resources::all_of;
 use starling_resources::controller::{Controller, propose, set_details, set_statuses};
 use starling_resources::document::spec_of;
+use starling_rollouts::manifest::rollout::fit_to_level;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -268,6 +269,9 @@ impl Worker {
         let mut plan = template.plan(&model, &label).map_err(|error| {
             StepError::permanent(format!("template '{}' cannot be used: {error}", rollout.template))
         })?;
+        if let Some(note) = fit_to_level(&mut plan, state.cluster.feature_level) {
+            tracing::warn!(rollout = %name, "{note}");
+        }
         for contact in notify {
             let contact = format!("{CONTACT}{contact}");
             if !plan.webhooks.contains(&contact) {

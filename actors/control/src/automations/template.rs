@@ -6,8 +6,10 @@ use std::convert::Infallible;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use starling_domain::codec::FEATURE_LEVEL_MIN;
+use starling_domain::rollouts::spec::SIMILAR_OUTPUTS_SINCE;
 use starling_domain::rollouts::{RolloutSpec, check_plan};
-use starling_domain::{ModelName, Ordinal, State, VersionLabel};
+use starling_domain::{FeatureLevel, ModelName, Ordinal, State, VersionLabel};
 use starling_resources::signals::{Monitored, Probe, Signal};
 use starling_resources::{FieldError, Kind, Subject};
 use starling_rollouts::manifest::reader;
@@ -87,6 +89,14 @@ impl Kind for Template {
             let problem = problem.for_field(&path);
             FieldError::new(path, problem)
         })
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        // Older nodes cannot read a template that names the gate. As a default, it is left out of their plans.
+        let steps = self.0.pointer("/strategy/canary/steps").and_then(Value::as_array).into_iter().flatten();
+        let mut gates = steps.chain([&self.0]).filter_map(|it| it["gates"].as_array()).flatten();
+        let is_new = gates.any(|gate| gate == "similarOutputs" || gate.get("similarOutputs").is_some());
+        if is_new { SIMILAR_OUTPUTS_SINCE } else { FEATURE_LEVEL_MIN }
     }
 
     fn subject(_: &str, _: Option<Self>, _: &State) -> Subject {

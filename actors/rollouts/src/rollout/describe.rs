@@ -10,7 +10,7 @@ use starling_domain::{Model, NodeId, Ordinal, PartsPerMillion, Rollout};
 use starling_statistics::verdict::{Reason, StreakDecision, TestResult, Verdict};
 
 use super::experiment_analysis::{control_first, mean_interval};
-use super::gates::GateResult;
+use super::gates::{GateEffect, GateResult};
 use super::guardrails::GuardrailResult;
 use super::measures::{Measures, weights_in_force};
 use super::plan::{ArmsAnalysis, RolloutPlan, label};
@@ -61,7 +61,7 @@ pub fn gate_reports(model: &Model, plan: &RolloutPlan) -> Vec<GateReport> {
 /// A gate may need the same verdict in consecutive evaluations. Until it has that, it is inconclusive.
 pub fn verdict_of(gate: &GateResult) -> GateVerdict {
     match gate.settled {
-        _ if !gate.is_enforced() => GateVerdict::NotRequested,
+        _ if !gate.is_enforced() && gate.effect != GateEffect::Holds => GateVerdict::NotRequested,
         StreakDecision::Pass => GateVerdict::Pass,
         StreakDecision::Fail => GateVerdict::Fail,
         StreakDecision::NotYet => GateVerdict::Inconclusive,

@@ -4,6 +4,7 @@
 use starling_domain::Model;
 use starling_domain::rollouts::spec::{GateTest, RewardKind};
 use starling_resources::duration;
+use starling_statistics::verdict::outputs::SAMPLES_MIN;
 use starling_statistics::verdict::{Reason, StreakDecision, TestResult, Verdict};
 
 use super::gates::{Excess, GateEffect, GateResult, GateWindow, number};
@@ -53,6 +54,20 @@ impl GateResult {
         let (name, quantity) = self.name_and_quantity();
         if self.effect == GateEffect::Idle && quantity != Quantity::Quality {
             return format!("{name}: not checked for {version}, because this stage has no data for it");
+        }
+
+        if self.gate.test == GateTest::SimilarOutputs {
+            let samples = self.judgement.samples;
+            return match (self.notes.first(), self.effect) {
+                (Some(difference), GateEffect::Holds) => format!("{name}: {difference}: failed"),
+                (Some(difference), _) => format!("{name}: {difference}: accepted by a user"),
+                (None, _) if samples < SAMPLES_MIN => {
+                    format!("{name}: not compared yet ({samples} of {SAMPLES_MIN} samples)")
+                }
+                (None, _) => format!(
+                    "{name}: no gross difference between {version} and {stable} ({samples} samples): passed"
+                ),
+            };
         }
 
         let window = duration::from_millis(self.gate.window.0);
@@ -125,6 +140,7 @@ impl GateResult {
                 return (format!("p{} latency", number(f64::from(quantile.get()) / 1e4)), Quantity::Ratio);
             }
             GateTest::Agreement { .. } => ("agreement", Quantity::Agreement),
+            GateTest::SimilarOutputs => ("outputs", Quantity::Agreement),
             GateTest::Quality { ref metric, .. } => (metric.name(), Quantity::Quality),
             GateTest::RewardDifference { .. } => {
                 ("reward", Quantity::Advantage { is_rate: self.rewards_are_rates })

@@ -26,11 +26,11 @@ use starling_statistics::verdict::{
 };
 use starling_statistics::{Alpha, Probability};
 
-use super::class_agreement;
 use super::lookback::LastWindow;
 use super::measures::{Measures, weights_in_force};
 use super::non_finite::Affected;
 use super::quality_gate::{self, QualityProgress};
+use super::{class_agreement, similar_outputs};
 
 /// Index of the gate, and the version. The rollout's own gates come first, then those of the stage.
 pub type GateKey = (usize, Ordinal);
@@ -90,8 +90,10 @@ pub enum GateWindow {
 pub enum GateEffect {
     /// The rollout waits until the gate passes. A version that fails it is rolled back.
     Decides,
-    /// The gate has no effect. Its numbers come from shadow requests, which run at a lower priority, so they
-    /// are a poor measure of live latency.
+    /// A failure holds the rollout once. Nothing waits for the gate.
+    Holds,
+    /// The gate has no effect. A user has accepted its failure, or its numbers come from shadow requests, which run at
+    /// a lower priority and so are a poor measure of live latency.
     Informs,
     /// The gate has no effect, because the stage gives it no data.
     Idle,
@@ -119,7 +121,7 @@ pub fn judge(
     for (index, gate) in gates_of(rollout, stage).enumerate() {
         for version in &candidates {
             let key = (index, *version);
-            let context = GateInput { rollout, stage, measures, version: *version };
+            let context = GateInput { rollout, model, stage, measures, version: *version };
             let overall = context.judge(gate);
             let has_few_requests = overall.samples < gate.min_samples.max(1);
 
@@ -170,6 +172,7 @@ pub fn judge(
                         declared.unwrap_or_default(),
                     )
                 }
+                (GateTest::SimilarOutputs, _) => Vec::from_iter(context.compare_outputs().1),
                 _ => Vec::new(),
             };
             let effect = if is_replayed {
@@ -211,7 +214,7 @@ pub fn judge(
 
 /// Whether the test uses a sliding window. Tests of rewards and labels do not, as those are few and may come late.
 fn has_window(test: &GateTest) -> bool {
-    !matches!(test, GateTest::RewardDifference { .. } | GateTest::Quality { .. })
+    !matches!(test, GateTest::RewardDifference { .. } | GateTest::Quality { .. } | GateTest::SimilarOutputs)
 }
 
 /// The last window decides if it gives a clear verdict. If not, the whole stage decides, because a model with
@@ -282,7 +285,9 @@ fn hysteresis(test: &GateTest) -> Hysteresis {
     const TWO: NonZeroU32 = NonZeroU32::MIN.saturating_add(1);
     match test {
         GateTest::LatencyRatio { .. } => Hysteresis { passes: TWO, failures: TWO },
-        GateTest::Quality { .. } => Hysteresis { passes: NonZeroU32::MIN, failures: NonZeroU32::MIN },
+        GateTest::Quality { .. } | GateTest::SimilarOutputs => {
+            Hysteresis { passes: NonZeroU32::MIN, failures: NonZeroU32::MIN }
+        }
         _ => Hysteresis::default(),
     }
 }
@@ -291,6 +296,7 @@ fn hysteresis(test: &GateTest) -> Hysteresis {
 #[derive(Clone, Copy)]
 struct GateInput<'a> {
     rollout: &'a Rollout,
+    model: &'a Model,
     stage: &'a Stage,
     measures: &'a Measures,
     version: Ordinal,
@@ -306,6 +312,8 @@ impl GateInput<'_> {
             // A replay measures no latency, and no further request may ever arrive.
             GateTest::LatencyRatio { .. } if has_few_requests && self.replayed().is_some() => false,
             GateTest::ErrorRate { .. } => true,
+            GateTest::SimilarOutputs if self.stage.weights.len() > 1 => return GateEffect::Holds,
+            GateTest::SimilarOutputs => false,
             GateTest::ErrorRateDifference { .. } | GateTest::LatencyRatio { .. } => {
                 self.stable_has_traffic() || self.measures.earlier.latency.count() >= gate.min_samples.max(1)
             }
@@ -417,6 +425,7 @@ impl GateInput<'_> {
                 let (agreed, compared) = copies.map_or((0, 0), |copies| (copies.agreed, copies.compared));
                 agreement(agreed, compared, probability(min), &settings)
             }
+            GateTest::SimilarOutputs => self.compare_outputs().0,
             GateTest::RewardDifference { max_drop } => self.evaluate_reward(max_drop, &settings),
             GateTest::Quality { margin, .. } => {
                 let verdict = self.rollout.verdict_of(gate).map(|(_, verdict)| verdict);
@@ -428,6 +437,10 @@ impl GateInput<'_> {
                 )
             }
         }
+    }
+
+    fn compare_outputs(&self) -> (TestResult, Option<String>) {
+        similar_outputs::judge(self.model, [self.rollout.stable(), self.version], self.measures)
     }
 
     fn replayed(&self) -> Option<&ReplayCounts> {
@@ -607,6 +620,7 @@ impl GateResult {
                 return Cow::Owned(format!("latencyP{}", number(percent)));
             }
             GateTest::Agreement { .. } => "agreement",
+            GateTest::SimilarOutputs => "similarOutputs",
             GateTest::RewardDifference { .. } => "rewardDifference",
             GateTest::Quality { metric, .. } => return Cow::Owned(format!("quality {}", metric.name())),
         })

@@ -9,6 +9,7 @@ use starling_domain::rollouts::spec::Strategy;
 use starling_domain::rollouts::stages::Stage;
 use starling_domain::{LogTime, Model, Ordinal, Rollout};
 use starling_monitoring::inference_log::replay::ReplayCounts;
+use starling_serving::output_samples::OutputSamples;
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::stage_traffic::{CopyCounts, Traffic, stage_epochs};
 use starling_serving::traffic::{CellKey, TrafficCell};
@@ -29,6 +30,8 @@ const EARLIER_REQUESTS: u64 = 2_000;
 pub struct Measures {
     /// Requests of the present stage by version. A version without requests has no entry.
     pub requests: BTreeMap<Ordinal, TrafficCell>,
+    /// The samples of outputs, which are taken out of `requests`, because no window needs them.
+    pub outputs: BTreeMap<Ordinal, OutputSamples>,
     /// Copies of the present stage by version.
     pub copies: BTreeMap<Ordinal, CopyCounts>,
     /// Each version's rewards since the rollout began, summed by stratum and cluster.
@@ -67,6 +70,7 @@ impl Measures {
             for (_, cell) in traffic.requests.range(span.clone()) {
                 let known = measures.requests.entry(ordinal).or_default();
                 known.merge(cell);
+                measures.outputs.entry(ordinal).or_default().merge(&std::mem::take(&mut known.outputs));
             }
             for (_, copies) in traffic.copies.range(span) {
                 measures.copies.entry(ordinal).or_default().merge(copies);

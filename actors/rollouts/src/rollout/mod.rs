@@ -34,6 +34,7 @@ pub mod quality_watch;
 pub mod report;
 pub mod rounds;
 mod sample_ratio;
+mod similar_outputs;
 mod tasks;
 #[cfg(test)]
 mod testing;

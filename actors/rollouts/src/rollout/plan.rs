@@ -8,7 +8,7 @@
 
 mod absent;
 mod arms;
-mod declines;
+mod holds;
 mod stages;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,9 +22,10 @@ use starling_domain::rollouts::{EVIDENCE_MAX, Measure, RolloutOutcome, RolloutPh
 use starling_domain::{LogIndex, LogTime, Model, NodeId, Ordinal, Rollout, RolloutCommand, State};
 use starling_serving::placement::availability::Availability;
 
+use self::holds::PastHolds;
 use super::bandit_analysis::BanditAnalysis;
 use super::experiment_analysis::{ExperimentAnalysis, RunningPValues};
-use super::gates::{GateResult, Streaks, gates_of, judge, streaks_after, tried_versions};
+use super::gates::{GateEffect, GateResult, Streaks, gates_of, judge, streaks_after, tried_versions};
 use super::lookback::Lookback;
 use super::measures::Measures;
 use super::report::NextStep;
@@ -70,8 +71,7 @@ pub struct PlanMemory {
     p_values: RunningPValues,
     /// Earlier snapshots of the counts, for the gates' sliding windows.
     lookback: Lookback,
-    /// Whether this run has already been held because a version declined requests. That is done only once per run.
-    was_held_for_declines: bool,
+    past_holds: PastHolds,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -146,7 +146,7 @@ impl PlanMemory {
             streaks: if same_stage { self.streaks.clone() } else { Streaks::new() },
             p_values,
             lookback: if same_run { self.lookback.clone() } else { Lookback::default() },
-            was_held_for_declines: same_run && self.was_held_for_declines || declines::are_reported(rollout),
+            past_holds: if same_run { self.past_holds.clone() } else { PastHolds::default() }.after(rollout),
         }
     }
 }
@@ -162,10 +162,14 @@ pub fn plan(input: &PlanInput<'_>) -> RolloutPlan {
     let with_counts =
         |window| Some((window, memory.lookback.last_window(rollout, window, input.measures, input.now)?));
     let last_windows = windows().filter_map(with_counts).collect();
-    let gates = judge(rollout, input.model, &stage, input.measures, &last_windows, &memory.streaks);
+    let mut gates = judge(rollout, input.model, &stage, input.measures, &last_windows, &memory.streaks);
+    if memory.past_holds.has_accepted_outputs(rollout) {
+        let holding = gates.iter_mut().filter(|gate| gate.effect == GateEffect::Holds);
+        holding.for_each(|gate| gate.effect = GateEffect::Informs);
+    }
     let arms = arms::analyze(input, &memory.p_values);
     // A step is deferred if it would give traffic to a version that no live node has loaded.
-    let decided = absent::defer(input, decide(input, &stage, &gates, &arms, memory.was_held_for_declines));
+    let decided = absent::defer(input, decide(input, &stage, &gates, &arms, &memory.past_holds));
     memory.streaks = streaks_after(&memory.streaks, &gates);
     if let ArmsAnalysis::Experiment(analysis) = &arms {
         memory.p_values = analysis.kept.clone();
@@ -179,7 +183,7 @@ fn decide(
     stage: &Stage,
     gates: &[GateResult],
     arms: &ArmsAnalysis,
-    was_held_for_declines: bool,
+    past_holds: &PastHolds,
 ) -> StepDecision {
     let rollout = input.rollout;
     if let RolloutPhase::Finished { ending, reason, .. } = &rollout.phase {
@@ -193,8 +197,9 @@ fn decide(
     if let Some(failed) = roll_back_failed(input, gates, arms) {
         return failed;
     }
-    let may_hold = matches!(rollout.phase, RolloutPhase::Running) && !was_held_for_declines;
-    if may_hold && let Some(held) = declines::hold(input) {
+    if matches!(rollout.phase, RolloutPhase::Running)
+        && let Some(held) = holds::hold(input, gates, past_holds)
+    {
         return held;
     }
 

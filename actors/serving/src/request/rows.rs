@@ -314,7 +314,7 @@ impl Batch<'_> {
                 RequestFacts { context, routed, ..facts },
                 self.group.record(index_in_group),
             );
-            if has_non_finite {
+            if has_non_finite || open.count.wants_sample() {
                 open.count.scan(&by_row.row(index));
             }
             let outcome = async move {

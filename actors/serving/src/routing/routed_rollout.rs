@@ -7,9 +7,10 @@ use std::sync::Arc;
 use starling_domain::bucket::Bucket;
 use starling_domain::rollouts::Rollout;
 use starling_domain::rollouts::spec::{GateTest, Strategy};
-use starling_domain::{LogIndex, Ordinal, PartsPerMillion, RolloutName};
+use starling_domain::{LogIndex, Model, Ordinal, PartsPerMillion, RolloutName};
 
 use super::routing_table::{HashPurpose, RoutedVersion};
+use crate::output_samples::OutputSampler;
 
 /// The properties of a rollout that routing needs.
 #[derive(Debug)]
@@ -33,6 +34,9 @@ pub struct RoutedRollout {
     pub counts_units: bool,
     /// Whether each request is counted with its unit and time, so that it can get a default reward if none arrives.
     pub counts_assignments: bool,
+    /// Set while a gate compares the outputs of two versions that share the traffic.
+    pub(crate) sampler: Option<OutputSampler>,
+    stage: u32,
     revision: LogIndex,
     enrolment_salt: Vec<u8>,
     arm_salt: Vec<u8>,
@@ -45,22 +49,40 @@ fn salt(purpose: HashPurpose, rollout: &Rollout) -> Vec<u8> {
 }
 
 impl RoutedRollout {
-    pub(crate) fn new(rollout: &Rollout, stable: &Arc<RoutedVersion>) -> Self {
+    pub(crate) fn new(
+        rollout: &Rollout,
+        stable: &Arc<RoutedVersion>,
+        model: &Model,
+        previous: Option<&Self>,
+    ) -> Self {
+        let stage = rollout.current_stage().filter(|stage| stage.weights.len() > 1);
+        let compares = |is_wanted: fn(&GateTest) -> bool| {
+            stage.as_ref().is_some_and(|stage| {
+                rollout.spec.gates.iter().chain(&stage.gates).any(|gate| is_wanted(&gate.test))
+            })
+        };
+        let candidate = rollout.spec.candidate().and_then(|candidate| model.versions.get(candidate));
+        let same_stage =
+            previous.filter(|it| it.started_at == rollout.started_at && it.stage == rollout.stage);
+        let sampler = match candidate {
+            Some(candidate) if compares(|test| *test == GateTest::SimilarOutputs) => Some(
+                OutputSampler::new(&stable.version, candidate, same_stage.and_then(|it| it.sampler.as_ref())),
+            ),
+            _ => None,
+        };
         let named = |version: Ordinal| Some((version, rollout.arm_name(version)?.to_owned()));
         Self {
             name: rollout.name.clone(),
             started_at: rollout.started_at,
             retries_on_stable: rollout.retries_on_stable(),
             stands_in: rollout.retries_on_stable() || rollout.spec.arms().is_empty(),
-            compares_latency: rollout.current_stage().is_some_and(|stage| {
-                let mut gates = rollout.spec.gates.iter().chain(&stage.gates);
-                stage.weights.len() > 1
-                    && gates.any(|gate| matches!(gate.test, GateTest::LatencyRatio { .. }))
-            }),
+            compares_latency: compares(|test| matches!(test, GateTest::LatencyRatio { .. })),
             stable: Arc::clone(stable),
             enrolment: rollout.enrolment(),
             counts_units: matches!(rollout.spec.strategy, Strategy::AbTest(_)),
             counts_assignments: rollout.missing_by_unit().is_some(),
+            sampler,
+            stage: rollout.stage,
             revision: rollout.revision,
             enrolment_salt: salt(HashPurpose::Enrolment, rollout),
             arm_salt: salt(HashPurpose::Arm, rollout),

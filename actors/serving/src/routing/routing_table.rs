@@ -162,7 +162,12 @@ impl RoutedModel {
 
         let routed_rollout = rollout.and_then(|rollout| {
             let stable = by_ordinal.get(&rollout.stable())?;
-            Some(Arc::new(RoutedRollout::new(rollout, stable)))
+            Some(Arc::new(RoutedRollout::new(
+                rollout,
+                stable,
+                model,
+                same_model.and_then(|it| it.rollout.as_deref()),
+            )))
         });
         let fence = route.and_then(|route| route.fence.as_ref()).map(|fence| {
             let stable = rollout.map_or(fence.stable, Rollout::stable);

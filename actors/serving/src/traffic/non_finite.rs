@@ -44,7 +44,7 @@ pub fn is_in(response: &ModelInferResponse) -> bool {
 
 impl NonFinite {
     /// Counts one response of the version; `None` if all its numbers are finite.
-    pub(super) fn find(response: &ModelInferResponse, version: &RoutedVersion) -> Option<Box<Self>> {
+    pub(super) fn find(response: &ModelInferResponse, version: &RoutedVersion) -> Option<Self> {
         if !is_in(response) {
             return None;
         }
@@ -59,7 +59,7 @@ impl NonFinite {
             .iter()
             .filter(|(_, is_affected)| *is_affected)
             .for_each(|(name, _)| found.by_output.add(name, 1));
-        Some(Box::new(found))
+        Some(found)
     }
 
     pub fn merge(&mut self, other: &Self) {

@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use starling_domain::bucket::Bucket;
 use starling_engine::InferError;
 use starling_proto::inference::ModelInferResponse;
 
@@ -14,9 +15,10 @@ use super::exposure_recorder::ExposureRecorder;
 use super::exposures::RouteEpoch;
 use super::non_finite::NonFinite;
 use super::request_metrics::{RequestMetrics, code_of};
-use super::{CellKey, LookupOutcome, RequestOutcome, TrafficRecorder};
+use super::{CellKey, LookupOutcome, RequestOutcome, ResponseCounts, TrafficRecorder};
 use crate::deferred_counts::{DeferredCounts, GroupDropped};
 use crate::fault::Fault;
+use crate::output_samples::OutputSampler;
 use crate::routing::router::Routed;
 
 /// Maximum number of requests whose counting may be deferred until their stream transaction commits.
@@ -44,7 +46,7 @@ struct EndedRequest {
     lookups: LookupOutcome,
     /// Name of the gRPC code of the response.
     code: &'static str,
-    non_finite: Option<Box<NonFinite>>,
+    contents: Option<Box<ResponseCounts>>,
 }
 
 impl RequestCounts {
@@ -57,16 +59,16 @@ impl RequestCounts {
         routed: &Routed,
         outcome: RequestOutcome,
         lookups: LookupOutcome,
-        non_finite: Option<&NonFinite>,
+        contents: Option<&ResponseCounts>,
     ) {
         let version = routed.version.id;
         let epoch = routed.decision.epoch.get();
         let key = CellKey { version, epoch };
         let Some(unit) = routed.decision.arm else {
             // Rollouts do not compare these latencies, so stream batches need not be told apart.
-            return self.directed.record_with(key, outcome, lookups, false, non_finite);
+            return self.directed.record_with(key, outcome, lookups, false, contents);
         };
-        self.drawn.record_with(key, outcome, lookups, routed.is_in_stream_batch, non_finite);
+        self.drawn.record_with(key, outcome, lookups, routed.is_in_stream_batch, contents);
         // A failed request counts too, as a request that earned no reward.
         if routed.model.rollout.as_ref().is_some_and(|rollout| rollout.counts_assignments) {
             self.assignment_counts.record(&routed.decision);
@@ -88,10 +90,10 @@ impl RequestCounts {
     /// Counts the requests held back for this group, and returns their number.
     pub(crate) fn count_held(&self, group: &str, metrics: &RequestMetrics) -> Result<usize, GroupDropped> {
         let held = self.held.take(group)?;
-        for EndedRequest { routed, ending, lookups, code, non_finite } in &held {
+        for EndedRequest { routed, ending, lookups, code, contents } in &held {
             metrics.ended(&routed.version, *ending, code);
-            metrics.count_non_finite(&routed.version, non_finite.as_deref());
-            self.count_with(routed, *ending, *lookups, non_finite.as_deref());
+            metrics.count_non_finite(&routed.version, contents.as_ref().map(|it| &it.non_finite));
+            self.count_with(routed, *ending, *lookups, contents.as_deref());
         }
         Ok(held.len())
     }
@@ -109,7 +111,7 @@ pub(crate) struct CountGuard<'a> {
     lookups: LookupOutcome,
     /// The request's outcome and the name of its gRPC code, once it has ended.
     ending: Option<(RequestOutcome, &'static str)>,
-    non_finite: Option<Box<NonFinite>>,
+    contents: Option<Box<ResponseCounts>>,
     is_discarded: bool,
 }
 
@@ -130,7 +132,7 @@ impl<'a> CountGuard<'a> {
             group: None,
             lookups: LookupOutcome::Complete,
             ending: None,
-            non_finite: None,
+            contents: None,
             is_discarded: false,
         }
     }
@@ -153,11 +155,31 @@ impl<'a> CountGuard<'a> {
         self.ending = self.ending.or_else(|| Some(error.map_or(answered, |error| self.failure(error))));
     }
 
-    /// Looks for NaN and infinity in the response, unless the version has failed and another one has given it.
+    /// Looks for NaN and infinity in the response and samples it, unless the version has failed and another one has
+    /// given it.
     pub(crate) fn scan(&mut self, response: &ModelInferResponse) {
-        if self.ending.is_none() {
-            self.non_finite = NonFinite::find(response, &self.routed.version);
+        if self.ending.is_some() {
+            return;
         }
+        let version = &self.routed.version;
+        let non_finite = NonFinite::find(response, version);
+        let outputs =
+            self.sampler().and_then(|(sampler, key)| sampler.sample(key, &version.version, response));
+        if non_finite.is_some() || outputs.is_some() {
+            let counts = ResponseCounts {
+                non_finite: non_finite.unwrap_or_default(),
+                outputs: outputs.unwrap_or_default(),
+            };
+            self.contents = Some(Box::new(counts));
+        }
+    }
+
+    pub(crate) fn wants_sample(&self) -> bool {
+        self.sampler().is_some_and(|(sampler, key)| sampler.wants(key))
+    }
+
+    fn sampler(&self) -> Option<(&OutputSampler, Bucket)> {
+        self.routed.model.rollout.as_ref()?.sampler.as_ref().zip(self.routed.decision.arm)
     }
 
     pub(crate) fn discard(&mut self) {
@@ -179,7 +201,7 @@ impl<'a> CountGuard<'a> {
                 ending: outcome,
                 lookups: self.lookups,
                 code,
-                non_finite: self.non_finite.clone(),
+                contents: self.contents.clone(),
             };
             let is_deferred = self.counts.held.hold(group, ended, 1, Instant::now()).is_none();
             if is_deferred {
@@ -187,8 +209,8 @@ impl<'a> CountGuard<'a> {
             }
         }
         self.metrics.ended(&self.routed.version, outcome, code);
-        self.metrics.count_non_finite(&self.routed.version, self.non_finite.as_deref());
-        self.counts.count_with(self.routed, outcome, self.lookups, self.non_finite.as_deref());
+        self.metrics.count_non_finite(&self.routed.version, self.contents.as_ref().map(|it| &it.non_finite));
+        self.counts.count_with(self.routed, outcome, self.lookups, self.contents.as_deref());
     }
 }
 

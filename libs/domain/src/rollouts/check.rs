@@ -456,7 +456,10 @@ fn unavailable_measure(test: &GateTest, strategy: &Strategy) -> Option<&'static 
         GateTest::Agreement { .. } if !has_shadow => Some("shadow"),
         // The responses of a shadow reach no client, so they get no rewards.
         GateTest::RewardDifference { .. } if matches!(strategy, Strategy::Shadow { .. }) => Some("rewards"),
-        GateTest::Quality { .. } if matches!(strategy, Strategy::AbTest(_) | Strategy::Bandit(_)) => {
+        GateTest::SimilarOutputs if matches!(strategy, Strategy::Shadow { .. }) => Some("traffic split"),
+        GateTest::Quality { .. } | GateTest::SimilarOutputs
+            if matches!(strategy, Strategy::AbTest(_) | Strategy::Bandit(_)) =>
+        {
             Some("single candidate")
         }
         _ => None,

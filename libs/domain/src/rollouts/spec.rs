@@ -29,6 +29,8 @@ pub const GATE_WINDOW: Millis = Millis::from_secs(300);
 pub const DESCRIPTION_CHARACTERS_MAX: usize = 1_000;
 /// Feature level from which a rollout can have a description.
 pub const DESCRIPTION_SINCE: FeatureLevel = FeatureLevel::new(9);
+/// Feature level from which a rollout can have [`GateTest::SimilarOutputs`].
+pub const SIMILAR_OUTPUTS_SINCE: FeatureLevel = FeatureLevel::new(21);
 /// Longest time that a rollout waits for anything: a year.
 pub const WAIT_MAX: Millis = Millis(366 * 24 * 3_600 * 1_000);
 
@@ -260,6 +262,8 @@ pub enum GateTest {
         /// The most by which the candidate may be worse.
         margin: Micro,
     },
+    /// Gross differences from the stable version's predictions. They hold the rollout, and never roll it back.
+    SimilarOutputs,
 }
 
 impl GateTest {
@@ -531,6 +535,9 @@ impl<V> RolloutSpec<V> {
 
     /// Feature level from which every member can read the plan. The newest features are checked first.
     pub fn feature_level(&self) -> FeatureLevel {
+        if self.gates().any(|gate| gate.test == GateTest::SimilarOutputs) {
+            return SIMILAR_OUTPUTS_SINCE;
+        }
         if let Strategy::BlueGreen { validate: Some(validation), .. } | Strategy::Shadow { validation, .. } =
             &self.strategy
             && validation.comparison.ignores_outputs()

@@ -92,6 +92,7 @@ fn gate(path: &str, gate: &wire::RolloutGate) -> WireResult<Gate> {
             GateTest::Agreement { min: ppm(&format!("{path}.agreement.min"), test.min_ppm)? }
         }
         Wire::RewardDifference(test) => GateTest::RewardDifference { max_drop: Micro(test.max_drop_micro) },
+        Wire::SimilarOutputs(_) => GateTest::SimilarOutputs,
         Wire::Quality(_) if ![0, GATE_WINDOW.0].contains(&gate.window_ms) => {
             return Err(format!(
                 "{path}.quality has no window: it uses the predictions of the whole rollout"

@@ -52,6 +52,7 @@ pub fn gate_to_wire(gate: &Gate) -> wire::RolloutGate {
         GateTest::RewardDifference { max_drop } => {
             Wire::RewardDifference(wire::RewardDifferenceGate { max_drop_micro: max_drop.0 })
         }
+        GateTest::SimilarOutputs => Wire::SimilarOutputs(wire::SimilarOutputsGate {}),
         GateTest::Quality { metric, margin } => Wire::Quality(wire::QualityGate {
             metric: metric.number() as i32,
             custom_metric: if metric.is_custom() { metric.name().to_owned() } else { String::new() },

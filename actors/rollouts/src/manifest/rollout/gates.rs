@@ -5,10 +5,12 @@
 
 use schemars::JsonSchema;
 use serde::Deserialize;
-use starling_domain::PartsPerMillion;
 use starling_domain::rollouts::CustomMetricName;
 use starling_domain::rollouts::quality::GateMetric;
-use starling_domain::rollouts::spec::{GATE_WINDOW, Gate, GateTest, RolloutSpec};
+use starling_domain::rollouts::spec::{
+    GATE_WINDOW, Gate, GateTest, RolloutSpec, SIMILAR_OUTPUTS_SINCE, Strategy,
+};
+use starling_domain::{FeatureLevel, PartsPerMillion};
 
 use super::super::values::{Count, Decimal, Keyword, Portion, Probability, Text, Window, Words};
 
@@ -20,7 +22,7 @@ const DEFAULT_MIN_LABELS: Count = Count(1_000);
 
 /// A condition on the candidate.
 #[derive(Debug, Clone, Copy, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub enum GateForm {
     /// The share of requests that fail.
     ErrorRate(AtMost),
@@ -36,6 +38,8 @@ pub enum GateForm {
     RewardDifference(Worse),
     /// A metric of model quality, compared with the stable version on the same labeled predictions.
     Quality(#[schemars(with = "NotWorse")] QualityGate),
+    /// Holds the rollout if the predictions are grossly different from the stable version's.
+    SimilarOutputs {},
 }
 
 /// Declares a struct with one field for the gate's limit, and the settings that all windowed gates share. For example,
@@ -132,17 +136,27 @@ impl Words for GateMetric {
 
 /// Adds the default gates to a plan whose manifest has no `gates: []`.
 pub(super) fn add_defaults<V>(plan: &mut RolloutSpec<V>) {
-    let [rate, difference] = default_gates();
+    let [rate, difference, outputs] = default_gates();
+    let splits = matches!(plan.strategy, Strategy::Canary { .. } | Strategy::BlueGreen { .. });
+    let compares_outputs = splits && plan.gates.is_empty() && !plan.gates().any(|gate| *gate == outputs);
     if !plan.gates().any(|gate| gate.test.error_limit().is_some()) {
         // The control of an experiment always has traffic to compare with.
         plan.gates.push(if plan.arms().is_empty() { rate } else { difference });
     }
+    plan.gates.extend(compares_outputs.then_some(outputs));
+}
+
+/// Removes the gate that a cluster at this feature level cannot evaluate. Returns a note if the plan had it.
+pub fn fit_to_level<V>(plan: &mut RolloutSpec<V>, level: FeatureLevel) -> Option<&'static str> {
+    let is_too_new = |gate: &mut Gate| gate.test == GateTest::SimilarOutputs && level < SIMILAR_OUTPUTS_SINCE;
+    let removed = plan.gates.extract_if(.., is_too_new).count();
+    (removed > 0).then_some("the gate similarOutputs is left out until all nodes are upgraded")
 }
 
 /// Every gate that a plan can get without naming it.
-pub fn default_gates() -> [Gate; 2] {
+pub fn default_gates() -> [Gate; 3] {
     let max = PartsPerMillion::new(2 * PPM_PER_PERCENT).unwrap_or_default();
-    [GateTest::ErrorRate { max }, GateTest::ErrorRateDifference { max }]
+    [GateTest::ErrorRate { max }, GateTest::ErrorRateDifference { max }, GateTest::SimilarOutputs]
         .map(|test| gate_with_defaults(test, None, None))
 }
 
@@ -180,6 +194,7 @@ impl From<GateForm> for Gate {
                 form.min_samples,
                 form.alpha,
             ),
+            GateForm::SimilarOutputs {} => gate_with_defaults(GateTest::SimilarOutputs, None, None),
             GateForm::Quality(form) => {
                 gate_with_defaults(form.test, form.min_labels.or(Some(DEFAULT_MIN_LABELS)), form.alpha)
             }

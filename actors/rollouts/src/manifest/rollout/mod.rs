@@ -23,8 +23,8 @@ use starling_resources::FieldError;
 use starling_resources::duration::ManifestDuration;
 
 use self::experiments::{AbTest, BanditForm};
-pub use self::gates::default_gates;
 use self::gates::{GateForm, gates};
+pub use self::gates::{default_gates, fit_to_level};
 use self::strategies::{BlueGreen, Canary, ShadowOnly};
 use super::envelope;
 use super::fence::Fence;
@@ -54,6 +54,7 @@ pub struct RolloutForm {
     to: Option<Text<VersionRef>>,
     strategy: StrategyForm,
     /// Conditions that must hold in every stage. An error gate is added, unless the list is empty or has one.
+    /// Default: that gate, and similarOutputs for canary and blueGreen.
     gates: Option<Vec<GateForm>>,
     /// What to do when a gate fails. Default: rollback.
     on_failure: Option<Keyword<OnFailure>>,

@@ -66,7 +66,8 @@ fn default_gates_of(strategy: &Strategy<VersionChoice>) -> Vec<Gate> {
     let max = ppm(20_000);
     match strategy {
         Strategy::AbTest(_) | Strategy::Bandit(_) => vec![gate(GateTest::ErrorRateDifference { max })],
-        _ => vec![gate(GateTest::ErrorRate { max })],
+        Strategy::Shadow { .. } => vec![gate(GateTest::ErrorRate { max })],
+        _ => vec![gate(GateTest::ErrorRate { max }), gate(GateTest::SimilarOutputs)],
     }
 }
 
@@ -75,11 +76,12 @@ fn every_plan_has_an_error_gate_unless_its_gates_are_empty() {
     let canary = "to: v2, strategy: { canary: { steps: [{ weight: 100% }] } }";
     let own = "gates: [{ errorRateDifference: { max: 9% } }]";
     for (fields, expected) in [
-        (canary.to_owned(), "ErrorRate"),
+        (canary.to_owned(), "ErrorRate SimilarOutputs"),
+        (format!("{canary}, gates: [{{ similarOutputs: {{}} }}]"), "SimilarOutputs ErrorRate"),
         (format!("{canary}, gates: []"), ""),
         (format!("{canary}, {own}"), "ErrorRateDifference"),
         (format!("{canary}, gates: [{{ latencyP50: {{ maxRatio: 2 }} }}]"), "LatencyRatio ErrorRate"),
-        (canary.replace("100%", &format!("100%, {own}")), "ErrorRateDifference"),
+        (canary.replace("100%", &format!("100%, {own}")), "SimilarOutputs ErrorRateDifference"),
         ("to: v2, strategy: { shadow: {} }".to_owned(), "ErrorRate"),
         ("strategy: { abTest: { arms: { v1: 50%, v2: 50% } } }".to_owned(), "ErrorRateDifference"),
     ] {
@@ -593,7 +595,7 @@ fn mistakes_in_fields() -> Vec<(String, &'static str)> {
     vec![
         (
             with("gates: [{ f1: { min: 90% } }]"),
-            "spec.gates[0]: 'f1' is not known; expected one of errorRate, errorRateDifference, latencyP50, latencyP90, latencyP95, latencyP99, agreement, rewardDifference, quality",
+            "spec.gates[0]: 'f1' is not known; expected one of errorRate, errorRateDifference, latencyP50, latencyP90, latencyP95, latencyP99, agreement, rewardDifference, quality, similarOutputs",
         ),
         (
             with("gates: [{ errorRate: { max: 0.01 } }]"),

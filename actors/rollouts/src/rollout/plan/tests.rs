@@ -92,6 +92,43 @@ fn hasty_callers_invalid_requests_and_overload_roll_back_no_healthy_candidate() 
 }
 
 #[test]
+fn different_outputs_hold_once_and_delay_no_stage() {
+    use starling_serving::output_samples::OutputSamples;
+    use starling_statistics::verdict::outputs::Histogram;
+    let start = |classes: &[(i32, u64)]| {
+        let gates =
+            vec![crate::rollout::testing::gate(starling_domain::rollouts::spec::GateTest::SimilarOutputs)];
+        let mut world = World::start(canary(gates));
+        for (version, classes) in [(STABLE, &[(0, 800), (1, 200)][..]), (CANDIDATE, classes)] {
+            world.requests(version, 1, 0, Duration::from_millis(1));
+            let cell =
+                world.traffic.requests.iter_mut().find(|(key, _)| key.version.ordinal == version).unwrap().1;
+            cell.outputs = OutputSamples(vec![Histogram(classes.iter().copied().collect())]);
+        }
+        world.pass(Duration::from_secs(61));
+        world
+    };
+    for classes in [&[][..], &[(0, 75), (1, 25)]] {
+        assert!(matches!(start(classes).step().command, Some(RolloutCommand::Advance { .. })));
+    }
+
+    let mut world = start(&[(0, 100)]);
+    let plan = world.step();
+    assert!(matches!(plan.command, Some(RolloutCommand::Hold { .. })));
+    assert_eq!(
+        reason(&plan),
+        "outputs differ: class 1 is 0% of v2's predictions, and 20% of v1's; v2 keeps 10% of the traffic until you run \
+         `starling rollout abort digits-v2`, or `starling rollout resume digits-v2` if that is intended"
+    );
+    assert!(world.look().gates[0].line("v2", "v1").ends_with("failed"));
+    world.apply(RolloutCommand::Resume { name: world.rollout().name.clone() }).unwrap();
+    world.pass(Duration::from_secs(61));
+    let plan = world.step();
+    assert!(plan.gates[0].line("v2", "v1").ends_with("accepted by a user"));
+    assert!(matches!(plan.command, Some(RolloutCommand::Advance { .. })));
+}
+
+#[test]
 fn a_candidate_that_declines_clearly_more_is_held_once() {
     let declined = starling_serving::traffic::RequestOutcome::Failed(Fault::Declined);
     let mut world = World::start(canary(vec![max_error_rate(10_000)]));

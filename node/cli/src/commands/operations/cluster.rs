@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use starling_api::client::ClientError;
 use starling_api::client::connection::admin;
+use starling_domain::FeatureLevel;
 use starling_proto::admin::backup_response::Part;
 use starling_proto::admin::cluster_verify_response::NodeDigest;
 use starling_proto::admin::{
@@ -210,6 +211,11 @@ fn file_faults(nodes: &[NodeDigest]) -> Vec<String> {
         faults.chain(unread).collect::<Vec<_>>()
     };
     nodes.iter().flat_map(node_faults).collect()
+}
+
+pub async fn feature_level(server: &str) -> Result<FeatureLevel, CliError> {
+    let status = admin(server).await?.cluster_status(ClusterStatusRequest::default()).await?.into_inner();
+    Ok(FeatureLevel::new(status.feature_level))
 }
 
 #[cfg(test)]

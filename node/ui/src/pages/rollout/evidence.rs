@@ -144,6 +144,7 @@ fn title(report: &RolloutGateReport, stable: &str) -> String {
         }
         Some(Test::Agreement(_)) => format!("Agreement of {version} with {stable}"),
         Some(Test::RewardDifference(_)) => format!("Mean reward, {version} minus {stable}"),
+        Some(Test::SimilarOutputs(_)) => format!("Outputs of {version} against {stable}"),
         Some(Test::Quality(test)) => {
             let metric = starling_api::rollout_text::gate_metric(&test);
             let metric = metric.as_ref().map_or("quality", |metric| metric.name());

@@ -12,7 +12,8 @@ use starling_proto::admin::{
 };
 
 use super::manifest::ModelManifest;
-use super::rollout::{RolloutManifest, VersionChoice};
+use super::rollout::{RolloutManifest, VersionChoice, fit_to_level};
+use crate::commands::operations::cluster::feature_level;
 use crate::commands::releases::rollout::{dry_run_lines, label_advice, outcome_name, warn_of};
 use crate::commands::releases::route::set_fence;
 use crate::wait_ready::wait_until_ready;
@@ -25,6 +26,7 @@ const TOTAL_PPM: u32 = 1_000_000;
 pub async fn dry_run(server: &str, manifests: &[RolloutManifest], again: bool) -> Result<(), CliError> {
     let mut client = rollouts(server).await?;
     for manifest in manifests {
+        let manifest = &for_cluster(server, manifest).await?;
         let name = manifest.name.to_string();
         let request = DryRunRolloutRequest {
             name: name.clone(),
@@ -42,6 +44,15 @@ pub async fn dry_run(server: &str, manifests: &[RolloutManifest], again: bool) -
         output::print_line(&[dry_run_lines(&name, &answer), advice].concat().join("\n"))?;
     }
     Ok(())
+}
+
+/// The manifest without gates that the cluster cannot evaluate yet.
+async fn for_cluster(server: &str, manifest: &RolloutManifest) -> Result<RolloutManifest, CliError> {
+    let mut manifest = manifest.clone();
+    if let Some(note) = fit_to_level(&mut manifest.spec, feature_level(server).await?) {
+        output::note(&format!("rollout {}: {note}", manifest.name));
+    }
+    Ok(manifest)
 }
 
 /// Returns `None` if the rollout was never started or has been forgotten.
@@ -123,6 +134,7 @@ async fn wait_for_versions(
 const FENCE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub async fn start(server: &str, manifest: &RolloutManifest, again: bool) -> Result<(), CliError> {
+    let manifest = &for_cluster(server, manifest).await?;
     let name = manifest.name.to_string();
     let mut client = rollouts(server).await?;
     if let Some(when_cut_off) = manifest.fence

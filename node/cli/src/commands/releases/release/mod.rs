@@ -27,6 +27,7 @@ use self::candidate::Candidate;
 use self::plan::ReleasePlan;
 use super::rollout;
 use crate::commands::models::{apply, model};
+use crate::commands::operations::cluster::feature_level;
 use crate::interruption::unless_interrupted;
 use crate::output::ProgressFormat;
 use crate::packing::push_from;
@@ -278,7 +279,8 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
     let (label, last) = cluster.last_release_of(&candidate).unzip();
     let label = label.unwrap_or_else(|| NEW_LABEL.to_owned());
     let new_inputs = plan::new_inputs(server, args, &live.label).await?;
-    let plan_for = |to: &str| ReleasePlan::new(&template, model, &new_inputs, &live.label, to);
+    let level = feature_level(server).await?;
+    let plan_for = |to: &str| ReleasePlan::new(&template, model, &new_inputs, &live.label, to, level);
 
     // A plan cannot lead from the live version to itself, so the placeholder is used then.
     let plan = plan_for(if label == live.label { NEW_LABEL } else { &label })?;
@@ -316,6 +318,7 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
             }
 
             let mut lines = plan.lines();
+            lines.extend(plan.note.map(str::to_owned));
             lines.extend(rollout::label_advice(server, &plan.to_wire()).await?);
             lines.extend((!candidate.inherited.is_empty()).then(|| format!("from {}: {}", live.label, candidate.inherited.join(", "))));
             lines.extend(unloaded_line(&cluster, &candidate, &live.label));

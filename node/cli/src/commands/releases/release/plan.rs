@@ -9,10 +9,10 @@ use starling_api::rollout_text;
 use starling_api::rollout_wire::{gate_to_wire, spec_to_wire};
 use starling_control::automations::Template;
 use starling_domain::rollouts::{RolloutSpec, Stage, StageKind};
-use starling_domain::{Ordinal, VersionRef};
+use starling_domain::{FeatureLevel, Ordinal, VersionRef};
 use starling_proto::admin::{self, GetResourceRequest, RequestSchemaRequest};
 use starling_resources::Kind;
-use starling_rollouts::manifest::rollout::VersionChoice;
+use starling_rollouts::manifest::rollout::{VersionChoice, fit_to_level};
 use starling_serving::request_schema::{Presence, RequestSchema};
 
 use super::ReleaseArgs;
@@ -20,7 +20,11 @@ use crate::commands::models::apply;
 use crate::resource::resources;
 use crate::{CliError, duration};
 
-pub(super) struct ReleasePlan(RolloutSpec<VersionChoice>);
+pub(super) struct ReleasePlan {
+    spec: RolloutSpec<VersionChoice>,
+    /// Names a gate of the template that is left out.
+    pub note: Option<&'static str>,
+}
 
 fn local_error(error: impl std::fmt::Display) -> CliError {
     CliError::Local(error.to_string())
@@ -73,22 +77,24 @@ impl ReleasePlan {
         new_inputs: &[String],
         from: &str,
         to: &str,
+        level: FeatureLevel,
     ) -> Result<Self, CliError> {
         let model = model.parse().map_err(local_error)?;
         let to = to.parse().map_err(local_error)?;
-        let plan =
+        let mut plan =
             template.plan(&model, &to).map_err(|error| local_error(format!("the template: {error}")))?;
         let from = Some(from.parse::<VersionRef>().map_err(local_error)?);
-        Ok(Self(RolloutSpec { from, new_inputs: new_inputs.to_vec(), ..plan }))
+        let note = fit_to_level(&mut plan, level);
+        Ok(Self { spec: RolloutSpec { from, new_inputs: new_inputs.to_vec(), ..plan }, note })
     }
 
     pub(super) fn to_wire(&self) -> admin::RolloutSpec {
-        spec_to_wire(&self.0, |version| version.as_ref().map(ToString::to_string).unwrap_or_default())
+        spec_to_wire(&self.spec, |version| version.as_ref().map(ToString::to_string).unwrap_or_default())
     }
 
     /// Lines such as `canary from v7: 10% for 2m, 50% for 2m, 100%`.
     pub(super) fn lines(&self) -> Vec<String> {
-        let plan = &self.0;
+        let plan = &self.spec;
         // Stages need version numbers, but the candidate may not be pushed yet, so 1 and 2 are placeholders.
         let candidate = Ordinal::new(2);
         let ordinal =

@@ -68,7 +68,7 @@ fn check_labels(path: &str, reward: &Reward) -> Result<(), InvalidPlan> {
 
 #[cfg(test)]
 mod tests {
-    use starling_domain::rollouts::spec::{Arm, Bandit, BanditPolicy, GATE_WINDOW, Gate, Millis};
+    use starling_domain::rollouts::spec::{Arm, Bandit, BanditPolicy, GATE_WINDOW, Gate, GateTest, Millis};
     use starling_domain::{Ordinal, PartsPerMillion};
 
     use super::*;

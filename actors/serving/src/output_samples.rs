@@ -1,0 +1,126 @@
+//! Samples the predictions of a rollout's versions for the gate `similarOutputs`. Each routing key gives one sample in
+//! each stage, or a few frequent users would decide the comparison.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use starling_domain::Version;
+use starling_domain::bucket::Bucket;
+use starling_engine::message_tensors::outputs;
+use starling_engine::outputs::output_classes::for_columns;
+use starling_engine::outputs::score::{Purpose, choose_score};
+use starling_proto::inference::ModelInferResponse;
+use starling_proto::peer::node_report::Histogram as Wire;
+use starling_statistics::verdict::outputs::{Histogram, bucket};
+use starling_tensors::elements::{Elements, float};
+
+use crate::predicted_class::{self, row_width};
+
+const OUTPUTS_MAX: usize = 4;
+/// The set of sampled keys has 64 bits in each word.
+const WORDS: usize = 1_024;
+
+/// The counts of the predicted classes, and then those of each of the [`sampled_outputs`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OutputSamples(pub Vec<Histogram>);
+
+#[derive(Debug)]
+pub struct OutputSampler {
+    stable: Arc<Version>,
+    candidate: Arc<Version>,
+    outputs: Vec<String>,
+    sampled_keys: Arc<[AtomicU64]>,
+}
+
+/// The float outputs whose values are compared, the score first.
+pub fn sampled_outputs(stable: &Version) -> Vec<String> {
+    let all = &stable.signature.outputs;
+    let score = choose_score(all, classes_of(stable), None, Purpose::Classification { positive: None }).ok();
+    let mut floats = Vec::from_iter(all.iter().enumerate().filter(|(_, output)| output.data_type.is_float()));
+    floats.sort_by_key(|(index, _)| score.as_ref().is_none_or(|score| score.output != *index));
+    floats.into_iter().take(OUTPUTS_MAX).map(|(_, output)| output.name.clone()).collect()
+}
+
+fn classes_of(version: &Version) -> &[starling_domain::models::OutputClasses] {
+    version.classes.as_deref().unwrap_or_default()
+}
+
+impl OutputSampler {
+    /// `previous` is a sampler of the same stage.
+    pub(crate) fn new(stable: &Arc<Version>, candidate: &Arc<Version>, previous: Option<&Self>) -> Self {
+        let empty = || (0..WORDS).map(|_| AtomicU64::new(0)).collect();
+        Self {
+            stable: Arc::clone(stable),
+            candidate: Arc::clone(candidate),
+            outputs: sampled_outputs(stable),
+            sampled_keys: previous.map_or_else(empty, |previous| Arc::clone(&previous.sampled_keys)),
+        }
+    }
+
+    fn bit_of(&self, key: Bucket) -> (&AtomicU64, u64) {
+        (&self.sampled_keys[key.get() as usize / 64 % WORDS], 1 << (key.get() % 64))
+    }
+
+    pub(crate) fn wants(&self, key: Bucket) -> bool {
+        let (word, bit) = self.bit_of(key);
+        word.load(Relaxed) & bit == 0
+    }
+
+    /// Samples the first row of the version's response, unless the key already has a sample.
+    pub(crate) fn sample(
+        &self,
+        key: Bucket,
+        version: &Version,
+        response: &ModelInferResponse,
+    ) -> Option<OutputSamples> {
+        let (word, bit) = self.bit_of(key);
+        if !self.wants(key) || word.fetch_or(bit, Relaxed) & bit != 0 {
+            return None;
+        }
+
+        // Both versions are read by the outputs of the stable one.
+        let mut tensors = outputs(response);
+        tensors.retain(|name, _| self.stable.signature.outputs.iter().any(|output| output.name == *name));
+        let class = predicted_class::find(&tensors, classes_of(&self.stable)).and_then(|(source, name)| {
+            let names = self.class_names(version, name);
+            source.read(&tensors[name], names, 1).pop()?
+        });
+        let numbers = self.outputs.iter().map(|name| {
+            let tensor = tensors.get(name.as_str())?;
+            // The last column of the stable version, which the candidate may have elsewhere.
+            let last_class = self.class_names(&self.stable, name).last();
+            let moved = self.class_names(version, name).iter().position(|class| Some(class) == last_class);
+            let column = moved.unwrap_or_else(|| row_width(tensor).saturating_sub(1));
+            let data_type = tensor.data_type()?;
+            let value = float(data_type, Elements::new(data_type, tensor.raw.as_ref()?).get(column)?)?;
+            value.is_finite().then(|| bucket(value))
+        });
+        let once = |bucket: Option<i32>| Histogram(bucket.into_iter().map(|bucket| (bucket, 1)).collect());
+        Some(OutputSamples([class].into_iter().chain(numbers).map(once).collect()))
+    }
+
+    /// The classes of an output's columns. Names and positions cannot be compared, so both versions must have names.
+    fn class_names<'a>(&self, version: &'a Version, output: &str) -> &'a [String] {
+        let is_named = |version: &Arc<Version>| !for_columns(classes_of(version), output).is_empty();
+        if is_named(&self.stable) && is_named(&self.candidate) {
+            for_columns(classes_of(version), output)
+        } else {
+            &[]
+        }
+    }
+}
+
+impl OutputSamples {
+    pub fn merge(&mut self, other: &Self) {
+        self.0.resize_with(self.0.len().max(other.0.len()), Histogram::default);
+        self.0.iter_mut().zip(&other.0).for_each(|(own, other)| own.merge(other));
+    }
+
+    pub(crate) fn to_wire(&self) -> Vec<Wire> {
+        self.0.iter().map(|histogram| Wire { counts: histogram.0.clone() }).collect()
+    }
+
+    pub(crate) fn from_wire(wire: &[Wire]) -> Self {
+        Self(wire.iter().map(|histogram| Histogram(histogram.counts.clone())).collect())
+    }
+}
