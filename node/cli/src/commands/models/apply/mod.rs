@@ -57,7 +57,7 @@ pub struct ApplyArgs {
     /// Show the changes as a diff without applying them
     #[arg(long)]
     dry_run: bool,
-    /// Split traffic even between versions whose inputs or outputs differ
+    /// Split traffic even between versions whose inputs or outputs differ, or between embedding models
     #[arg(long)]
     force: bool,
     /// Allow a Python model from Hugging Face or a web server to run its code on the nodes

@@ -432,6 +432,7 @@ async fn check(
         classes: candidate.inspected.classes.clone(),
         json_outputs: candidate.inspected.json_outputs.clone(),
         column_order: candidate.inspected.column_order.clone(),
+        sha256: candidate.artifact.sha256.clone(),
     };
     let checked = rollouts(server).await?.dry_run_rollout(request).await.map_err(|status| {
         if !candidate.is_sample_dropped || status.code() != Code::InvalidArgument {

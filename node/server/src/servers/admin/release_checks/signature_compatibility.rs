@@ -11,7 +11,6 @@ use starling_domain::VersionRef;
 use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::models::TrafficLoss;
 use starling_domain::rollouts::RolloutSpec;
-use starling_domain::rollouts::spec::Strategy;
 use starling_domain::rollouts::{conflict_at, first_conflict, first_difference, with_open_classes};
 use starling_domain::routes::shadows::{Agreement, Comparison};
 use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, State, Version};
@@ -51,6 +50,13 @@ pub(crate) async fn check(
             if !force && weighted_versions.len() > 1 {
                 require_compatible(&weighted_versions, level)?;
                 require_one_column_order(&weighted_versions)?;
+                let has_traffic = |it: &Version| route.is_some_and(|route| route.weight_of(it.ordinal) > 0);
+                require_one_embedding(known, &weighted_versions, has_traffic).map_err(|status| {
+                    Status::failed_precondition(format!(
+                        "{}; --force splits the traffic anyway",
+                        status.message()
+                    ))
+                })?;
                 // The check above compares only the inputs that the versions share. Callers must send the others too.
                 if let Some((route, live)) = route.zip(live) {
                     require_ready_callers(running, &state, known, route, live, &weighted_versions, timeout)
@@ -199,15 +205,29 @@ pub(crate) fn with_rollout_warning(
 
     let notice = joined(joined(notice, other_types), earlier_rollback_warning(state, spec));
     let notice = joined(notice, cutover_warnings(running, state, spec));
-    let splits = !matches!(spec.strategy, Strategy::BlueGreen { .. } | Strategy::Shadow { .. });
-    if !splits {
-        return notice;
-    }
     let Some(model) = state.models.get(spec.model.as_str()) else { return notice };
+    joined(notice, embedding_mix::warning(split_versions(model, spec)))
+}
 
-    let arms = spec.arms().iter().map(|arm| &arm.version);
-    let named = spec.candidate().into_iter().flat_map(|candidate| [&spec.from, candidate]).chain(arms);
-    joined(notice, embedding_mix::warning(named.filter_map(|named| Some(&**model.version(named)?))))
+/// The versions that share the traffic in some stage of the plan.
+pub(crate) fn split_versions<'a>(model: &'a Model, spec: &RolloutSpec<VersionRef>) -> Vec<&'a Version> {
+    let resolved = spec.resolved(|version| model.version(version).map(|known| known.ordinal).ok_or(()));
+    let split = resolved.iter().flat_map(RolloutSpec::stages).find(|stage| stage.weights.len() > 1);
+    let weights = split.into_iter().flat_map(|stage| stage.weights);
+    weights.filter_map(|(ordinal, _)| Some(&**model.versions.get(&ordinal)?)).collect()
+}
+
+/// Refuses a split between different embedding models, unless both already have traffic.
+pub(crate) fn require_one_embedding(
+    model: &Model,
+    versions: &[&Version],
+    has_traffic: impl Fn(&Version) -> bool,
+) -> Result<(), Status> {
+    let (serving, new): (Vec<&Version>, Vec<&Version>) = versions.iter().partition(|it| has_traffic(it));
+    let is_new = |label: &str| new.iter().any(|it| it.label.as_str() == label);
+    let mixes = embedding_mix::find(serving.iter().chain(&new).copied());
+    let refused = mixes.iter().find(|mix| mix.is_certain && is_new(mix.labels[1]));
+    refused.map_or(Ok(()), |mix| Err(Status::failed_precondition(mix.refusal(model.name.as_str()))))
 }
 
 fn cutover_warnings(running: &RunningNode, state: &State, spec: &RolloutSpec<VersionRef>) -> Option<String> {

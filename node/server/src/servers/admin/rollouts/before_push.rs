@@ -92,8 +92,8 @@ fn make_ready(
         let settings = VersionSettings::default();
         let contract = inherited_contract(state, model.as_str(), &signature);
 
-        // The digest and size are placeholders, because this copy of the state is discarded.
-        let digest = "0".repeat(64).parse().map_err(invalid)?;
+        // Placeholders do, because this copy of the state is discarded. The last release sends no digest.
+        let digest = format!("{:0>64}", request.sha256).parse().map_err(invalid)?;
         apply(
             state,
             ModelCommand::RegisterVersion {

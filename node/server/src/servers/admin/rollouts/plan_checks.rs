@@ -7,7 +7,7 @@ use starling_connectors::remotes::Remote;
 use starling_control::teams::Team;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::{GateTest, Strategy};
-use starling_domain::{Rejection, RolloutName, State, VersionRef};
+use starling_domain::{Rejection, RolloutName, State, Version, VersionRef};
 use starling_monitoring::quality::Quality;
 use starling_monitoring::quality::gate_checks::check_side_effects;
 use starling_resources::tokens::Role;
@@ -17,7 +17,7 @@ use super::soundness::validate_plan;
 use crate::servers::Node;
 use crate::servers::admin::monitoring::factors;
 use crate::servers::admin::release_checks::signature_compatibility::{
-    at, require_outputs, require_successor,
+    at, require_one_embedding, require_outputs, require_successor, split_versions,
 };
 use crate::servers::admin::{Caller, remotes, team_permissions};
 use crate::servers::errors::propose_status;
@@ -41,6 +41,10 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
                 .map_err(|status| at(&path, &status))?;
         }
     }
+
+    let is_stable = |version: &Version| stable.is_some_and(|stable| stable.ordinal == version.ordinal);
+    require_one_embedding(model, &split_versions(model, spec), is_stable)
+        .map_err(|status| at("spec.strategy", &status))?;
 
     let validation = match &spec.strategy {
         Strategy::BlueGreen { validate, .. } => validate.as_ref().map(|found| ("blueGreen.validate", found)),
