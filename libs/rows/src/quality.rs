@@ -81,6 +81,7 @@ pub struct ScoreCollector {
     /// The classes of the score, if they are known beforehand. If only one column of the score is measured,
     /// its class comes last.
     score_classes: Vec<String>,
+    positive: Option<String>,
     /// Different labels, at most [`LABELS_MAX`].
     labels: IndexSet<String>,
     table: Vec<LabelledRow>,
@@ -181,6 +182,10 @@ impl ScoreCollector {
     /// Names the columns of the score. A single score is that of the last class.
     pub fn set_score_classes(&mut self, classes: &[String]) {
         self.score_classes = classes.iter().map(|class| plain(class)).collect();
+    }
+
+    pub fn set_positive(&mut self, class: Option<&str>) {
+        self.positive = class.map(plain);
     }
 
     fn new(output_names: Vec<String>, outputs: MeasuredOutputs) -> Self {

@@ -437,6 +437,12 @@ impl AlertCondition {
         self.custom_metric.as_ref().map_or_else(|| self.signal.name(), CustomMetricName::as_str)
     }
 
+    /// Whether the metric of a binary classifier depends on which class is the positive one.
+    pub fn needs_positive(&self) -> bool {
+        use starling_statistics::quality::Metric;
+        self.custom_metric.is_some() || Metric::named(self.signal.name()).is_some_and(Metric::needs_positive)
+    }
+
     /// The threshold of the condition, or of the first burn rate of an SLO. Returns `None` for a fact.
     pub fn limit(&self) -> Option<f64> {
         match &self.test {

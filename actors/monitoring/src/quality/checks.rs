@@ -6,14 +6,16 @@
 //! The join key matches predictions with their labels. The unit identifies what is predicted repeatedly, such as a
 //! customer. Segments are the fields by which a report is broken down.
 
-use starling_domain::{Model, State};
+use starling_domain::{Model, State, Version};
 use starling_engine::outputs::output_ref::OutputRef;
 use starling_resources::FieldError;
 use starling_resources::suggestions::did_you_mean;
 use starling_serving::request_schema::RequestSchema;
 
 use super::custom::NOT_FOR_RANKERS;
+use super::meaning::OutputSemantics;
 use super::{LabelSource, Quality, document_of};
+use crate::alerts::AlertCondition;
 use crate::inference_log::{Capture, names};
 
 /// The columns that the inference log has for every model, and that can be a join key or a segment.
@@ -93,6 +95,11 @@ impl Quality {
         if !self.custom_metrics.is_empty() && self.ranking(state, model.name.as_str()).is_some() {
             return Err(FieldError::new("quality.customMetrics", NOT_FOR_RANKERS));
         }
+        if self.threshold.is_some()
+            && let Some(stable) = state.stable_version(model)
+        {
+            self.require_positive(&stable).map_err(|error| invalid("threshold", error.problem))?;
+        }
         // `k` is the cutoff of ranking metrics, such as NDCG@k.
         match (self.k, self.ranking(state, model.name.as_str())) {
             (Some(_), None) => return Err(invalid("k", "is for a model with `rank`")),
@@ -114,6 +121,33 @@ impl Quality {
             document_of::<Capture>(state, model.name.as_str()).is_some_and(|capture| capture.key.is_some());
         // A model may have no versions yet, or versions that do not declare their outputs.
         if outputs.is_empty() { Ok(()) } else { self.check_among(&fields, &outputs, logs_key) }
+    }
+
+    /// Fails if the version names two classes, and neither is the positive one.
+    pub(super) fn require_positive(&self, version: &Version) -> Result<(), FieldError> {
+        let classes = version.classes.as_deref().unwrap_or_default();
+        let reason = OutputSemantics::new(self, &version.signature.outputs, classes).no_positive();
+        reason.map_or(Ok(()), |reason| Err(FieldError::new("quality", reason)))
+    }
+
+    /// Checks that the model's live version can have the metric of an alert.
+    pub fn check_alert(state: &State, model: &Model, condition: &AlertCondition) -> Result<(), FieldError> {
+        let name = model.name.as_str();
+
+        match Self::from_model(state, name).zip(state.stable_version(model)) {
+            Some((quality, version))
+                if condition.needs_positive()
+                    && condition.covers_model(name)
+                    && quality.ranking(state, name).is_none() =>
+            {
+                let problem =
+                    |error: FieldError| format!("in the `quality` of model {name}, {}", error.problem);
+                quality
+                    .require_positive(&version)
+                    .map_err(|error| FieldError::new("spec.when", problem(error)))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Checks each path against the model's request `fields` and `outputs`. `logs_key` is true if the routing key is

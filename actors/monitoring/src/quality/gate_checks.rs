@@ -54,6 +54,11 @@ impl Quality {
                 continue;
             }
             // Both versions must have outputs that suit the metric, and those must be logged.
+            if Metric::named(metric.name()).is_none_or(Metric::needs_positive) {
+                self.require_positive(stable)
+                    .and_then(|()| self.require_positive(candidate))
+                    .map_err(|error| error.to_string())?;
+            }
             if let Some(metric) = Metric::named(metric.name()) {
                 self.check_metric(metric, stable)?;
                 self.check_metric(metric, candidate)?;

@@ -8,7 +8,7 @@
 use starling_domain::models::{OutputClasses, TensorSpec};
 use starling_engine::outputs::output_ref::{Element, OutputRef, listed};
 use starling_engine::outputs::score::{Purpose, ScoreError, choose_score, is_label, is_probability};
-use starling_statistics::quality::class_names::{are_same, is_word, positive_column};
+use starling_statistics::quality::class_names::{implied_positive, no_positive};
 
 use super::{Quality, QualityTask};
 use crate::explanations::ClassLabel;
@@ -21,8 +21,6 @@ pub struct OutputSemantics {
     classes: Vec<String>,
     positive: Option<String>,
     pub(super) is_classifier: bool,
-    /// No setting names the positive class, and it may turn out to be the `missing` label.
-    is_positive_doubtful: bool,
 }
 
 impl OutputSemantics {
@@ -62,35 +60,34 @@ impl OutputSemantics {
         let has_class_columns = element.is_none()
             && outputs.iter().any(|it| it.name == output && matches!(it.shape[..], [_, (2..)]));
 
-        // Of two classes, the second is positive by default, unless it is likely to be the negative one.
-        let missing = if positive.is_none() { quality.missing.as_ref().map(ClassLabel::text) } else { None };
-        let is_class_order_fixed = !quality.classes.is_empty() || quality.threshold.is_some();
-        let likely_negative = if is_class_order_fixed { None } else { missing.as_deref() };
-        let second_class = classes.get(1).map(String::as_str);
-        let default_column = positive_column(second_class, likely_negative);
-
         // Without a `positive` setting, the positive class is the element in the score's path (positions count
-        // from 1), else the one class whose probability the version returns (`pick`), else the default.
-        let implied_positive = match (element, version_classes.and_then(|it| it.pick.as_ref())) {
+        // from 1), else the one class whose probability the version returns (`pick`), else that which the names imply.
+        let implied = match (element, version_classes.and_then(|it| it.pick.as_ref())) {
             (Some(Element::Class(class)), _) => Some(class.to_owned()),
             (Some(Element::Position(position)), _) => {
                 usize::try_from(position - 1).ok().and_then(|at| classes.get(at)).cloned()
             }
             (None, Some(pick)) => pick.class.clone(),
-            (None, None) if classes.len() == 2 => classes.get(default_column).cloned(),
+            (None, None) if classes.len() == 2 => {
+                let missing = quality.missing.as_ref().map(ClassLabel::text);
+                let index = implied_positive([0, 1].map(|at| Some(classes[at].as_str())), missing.as_deref());
+                index.map(|index| classes[index].clone())
+            }
             (None, None) => None,
         };
-        let positive = positive.or(implied_positive);
+        let positive = positive.or(implied);
 
         let has_classes = has_class_columns
             || outputs.iter().any(|output| is_label(&output.name) || is_probability(&output.name));
         let is_classifier = !is_regression
             && (quality.task.is_some() || has_classes || !classes.is_empty() || positive.is_some());
-        let is_positive_doubtful = missing.is_some_and(|missing| match &positive {
-            Some(positive) => are_same(positive, &missing),
-            None => classes.is_empty() && is_word(&missing),
-        });
-        Self { scores, classes, positive, is_classifier, is_positive_doubtful }
+        Self { scores, classes, positive, is_classifier }
+    }
+
+    /// The reason why some metrics are unknown, if the version names two classes and neither is the positive one.
+    pub(super) fn no_positive(&self) -> Option<String> {
+        let ([one, other], None) = (&self.classes[..], &self.positive) else { return None };
+        Some(no_positive([one, other]))
     }
 
     /// The output with the score, if it is known.
@@ -116,11 +113,7 @@ impl OutputSemantics {
         parts.extend(
             self.positive.as_ref().map(|positive| format!("positive class {}", positive.escape_debug())),
         );
-        if self.is_positive_doubtful {
-            parts.push(
-                "warning: the `missing` label may count as the positive class, so set `positive`".to_owned(),
-            );
-        }
+        parts.extend(self.no_positive());
         parts.join("; ")
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use starling_domain::{LogIndex, Resource, State};
+use starling_domain::{LogIndex, Model, Resource, State};
 use starling_proto::admin::{QualityGroup, QualityResponse};
 use starling_proto::peer::node_report::MeasuredQuality;
 use starling_raft::consensus::Consensus;
@@ -19,6 +19,7 @@ use starling_resources::document::spec_of;
 use starling_resources::signals::{
     ClusterView, Monitored, ObjectRef, Per, Probe, QUALITY_WINDOW, Reading, Signal,
 };
+use starling_statistics::quality::class_names::NO_POSITIVE;
 use tokio::time::Instant;
 
 use super::Quality;
@@ -281,7 +282,7 @@ fn non_finite(cluster: &ClusterView<'_>) -> Vec<Reading> {
     readings
 }
 
-/// Returns the models whose last measurement failed.
+/// Returns the models whose last measurement failed, or lacks the positive class that a threshold or an alert needs.
 fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let measured = cluster.live_reports().flat_map(|report| &report.qualities);
     let failures: BTreeMap<u64, &str> = measured
@@ -290,8 +291,28 @@ fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
         .collect();
     let reading = |quality: &Arc<Resource>| {
         let model = cluster.state.models.get(quality.key.name.as_str())?;
-        let reason = format!("its quality cannot be measured: {}", failures.get(&model.id)?);
+        let failure =
+            failures.get(&model.id).copied().or_else(|| lacking_positive(cluster, quality, model))?;
+        let reason = format!("its quality cannot be measured: {failure}");
         Some(Reading::fact(ObjectRef::model(model.name.as_str()), reason))
     };
     all_of::<Quality>(cluster.state).filter_map(reading).collect()
+}
+
+fn lacking_positive<'a>(
+    cluster: &'a ClusterView<'_>,
+    quality: &Arc<Resource>,
+    model: &Model,
+) -> Option<&'a str> {
+    let is_needed = |metric: &str| {
+        let mut alerts =
+            all_of::<Alert>(cluster.state).filter_map(|alert| spec_of::<Alert>(alert)?.when.read().ok());
+        spec_of::<Quality>(quality).is_some_and(|quality| quality.threshold.is_some())
+            || alerts.any(|alert| alert.metric_name() == metric && alert.covers_model(model.name.as_str()))
+    };
+    let results =
+        cluster.live_reports().flat_map(|report| &report.qualities).filter(|it| it.model_id == model.id);
+    let mut metrics = results.flat_map(|result| &result.groups).flat_map(|group| &group.metrics);
+    let found = metrics.find(|metric| metric.unknown.starts_with(NO_POSITIVE) && is_needed(&metric.name));
+    found.map(|_| "the positive class is not known; set `quality.positive`")
 }

@@ -1,6 +1,9 @@
 //! Computes a metric for a labelled table that a model has scored, with the code that measures logged predictions.
 //! No `quality` settings apply here, so this file chooses the positive class, and reports how the outputs were read.
 
+use starling_statistics::quality::class_names::{
+    NO_POSITIVE, are_same, implied_positive, is_word, no_positive,
+};
 use starling_statistics::quality::{LabelledSample, Metric, NumberSample, Task};
 
 use super::logged::table::{self, TableRow};
@@ -8,7 +11,7 @@ use super::single_score::contradiction;
 use super::{EQUAL_NUMBERS, LABELS_MAX, Measurement, ScoreCollector, by_value, have_equal_numbers};
 
 /// A value, or the reason why there is none.
-type MeasureResult = Result<Measurement, String>;
+type MeasureResult<T = Measurement> = Result<T, String>;
 
 impl ScoreCollector {
     pub fn measure(&self, metric: Metric) -> MeasureResult {
@@ -77,7 +80,7 @@ impl ScoreCollector {
             (!range.are_probabilities())
                 .then(|| format!("{}, so the rows are ranked by {by}", range.no_probability()))
         };
-        self.read_and_measure(metric, self.positive(), note)
+        self.read_and_measure(metric, self.positive(metric)?, note)
     }
 
     fn measure_class_output(&self, metric: Metric) -> MeasureResult {
@@ -91,7 +94,7 @@ impl ScoreCollector {
         if metric == Metric::Accuracy {
             Ok(self.accuracy(self.right, None))
         } else {
-            self.read_and_measure(metric, self.positive(), None)
+            self.read_and_measure(metric, self.positive(metric)?, None)
         }
     }
 
@@ -110,7 +113,8 @@ impl ScoreCollector {
         let is_index = |label: &String| label.parse().is_ok_and(|index: usize| index < scores.width.max(2));
         let labels_are_indexes =
             self.labels.iter().all(is_index) && (!is_single || scores.scored_class().is_none());
-        if !labels_are_class_names && !labels_are_indexes {
+        let is_known_by_flag = is_single && self.positive.is_some();
+        if !labels_are_class_names && !labels_are_indexes && !is_known_by_flag {
             let gives = if range.are_probabilities() { "probabilities" } else { "scores" };
             return Err(format!("the model gives {gives}, and does not name their classes"));
         }
@@ -135,7 +139,10 @@ impl ScoreCollector {
             ));
         }
 
-        let positive = if labels_are_class_names { scores.scored_class().unwrap_or("1") } else { "1" };
+        let chosen =
+            if labels_are_class_names || self.positive.is_some() { self.positive(metric)? } else { None };
+        let scored = if labels_are_class_names { scores.scored_class() } else { None };
+        let positive = chosen.or(scored).unwrap_or("1");
         self.read_and_measure(metric, (scores.width <= 2).then_some(positive), note)
     }
 
@@ -144,14 +151,56 @@ impl ScoreCollector {
         Measurement { value: right as f64 / self.rows as f64, notes: note.into_iter().collect() }
     }
 
-    /// The class of the score, or else the last of two labels, as in scikit-learn. `None` with more classes.
-    fn positive(&self) -> Option<&str> {
-        if self.scores.width > 2 {
-            return None;
-        }
+    /// The label that high scores stand for: the model's own class, or else the last of two numbers or flags.
+    fn scored_label(&self) -> Option<&str> {
         let named = self.scores.scored_class().filter(|class| self.labels.contains(*class));
+        let has_order = self.labels.len() == 2 && !self.labels.iter().any(|label| is_word(label));
         let last = self.labels.iter().map(String::as_str).max_by(|one, other| by_value(one, other));
-        if self.labels.len() == 2 { named.or(last) } else { named }
+        if has_order { named.or(last) } else { named }
+    }
+
+    /// The class that is measured against all others. `None` with more than two classes.
+    fn positive(&self, metric: Metric) -> MeasureResult<Option<&str>> {
+        let scores = &self.scores;
+        let scored = self.scored_label();
+        if let Some(wanted) = &self.positive {
+            let positive = self.labels.iter().find(|label| are_same(label, wanted));
+            let positive = positive.ok_or_else(|| {
+                let examples = Vec::from_iter(self.labels.iter().take(2).map(|label| format!("'{label}'")));
+                format!("--positive: no label is '{wanted}'; name one such as {}", examples.join(" or "))
+            })?;
+            if scores.width > 2 || self.labels.len() > 2 && scored.is_some_and(|class| class != positive) {
+                let name = &scores.range.name;
+                return Err(format!(
+                    "--positive is for two classes; --score '{name}[{positive}]' measures one against the rest"
+                ));
+            }
+            return Ok(Some(positive));
+        }
+        if scores.width > 2 {
+            return Ok(None);
+        }
+        if self.labels.len() > 2 || scored.is_some() && scores.is_of_one_class() {
+            return Ok(scored);
+        }
+
+        // The class of the scores comes second, as it does among numbers.
+        let mut classes = Vec::from_iter(self.labels.iter().map(String::as_str));
+        classes.extend(
+            scores
+                .classes
+                .iter()
+                .map(String::as_str)
+                .filter(|class| self.labels.len() == 1 && !self.labels.contains(*class)),
+        );
+        classes.sort_by_key(|class| (Some(*class) == scored, *class));
+        let [one, other] = classes[..] else { return Ok(scored) };
+        match implied_positive([Some(one), Some(other)], None) {
+            Some(_) if !is_word(one) && !is_word(other) => Ok(scored),
+            Some(index) => Ok(Some(classes[index])),
+            None if !metric.needs_positive() && scores.scored_class().is_some() => Ok(scores.scored_class()),
+            None => Err(for_flags(&no_positive([one, other]))),
+        }
     }
 
     /// A `positive` class is measured against all others.
@@ -191,24 +240,28 @@ impl ScoreCollector {
         });
 
         let classes = match positive {
+            Some(positive) if self.scored_label().is_some_and(|class| class != positive) => {
+                vec!["1".to_owned(), "0".to_owned()]
+            }
             Some(_) => vec!["0".to_owned(), "1".to_owned()],
             None if reads_scores => self.scores.classes.clone(),
             None => Vec::new(),
         };
-        let (sample, reader_notes) = table::read(&self.scores.range.name, classes, rows)
-            .map_err(|error| for_flags(&error.to_string()))?;
+        let (sample, reader_notes) =
+            table::read(&self.scores.range.name, classes, positive.map(|_| "1".to_owned()), metric, rows)
+                .map_err(|error| for_flags(&error.to_string()))?;
         let mut notes = Vec::from_iter(note);
         match positive {
             None => notes.extend(reader_notes.iter().map(|note| for_flags(note))),
-            // The positive class is a guess here. If the scores are for the other class, the model looks very bad.
+            // If the scores are for the other class, the model looks very bad.
             Some(positive)
                 if positive.parse::<f64>().is_err()
                     && reads_scores
-                    && self.scores.scored_class() != Some(positive) =>
+                    && self.scores.scored_class().is_none() =>
             {
                 notes.push(format!("high scores have to mean '{positive}'"));
             }
-            Some(positive) if positive != "1" && !matches!(metric, Metric::Auc | Metric::Accuracy) => {
+            Some(positive) if positive != "1" && metric.needs_positive() => {
                 notes.push(format!("the positive class is '{positive}'"))
             }
             Some(_) => {}
@@ -218,9 +271,11 @@ impl ScoreCollector {
     }
 }
 
-/// Adapts a message that names manifest settings to the command line: `classes` and `score` become flags, and
-/// advice about any other setting is removed.
+/// Adapts a message that names manifest settings to the command line: `classes`, `score` and `positive`
+/// become flags, and advice about any other setting is removed.
 fn for_flags(message: &str) -> String {
     let message = message.replace("`classes`", "--classes").replace("`score`", "--score");
+    let message =
+        if message.starts_with(NO_POSITIVE) { message.replace("`positive`", "--positive") } else { message };
     Vec::from_iter(message.split("; ").filter(|part| !part.contains('`'))).join("; ")
 }

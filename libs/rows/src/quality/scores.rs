@@ -93,6 +93,12 @@ impl Scores {
         if self.classes.len() > 1 { class.map(String::as_str) } else { None }
     }
 
+    /// Whether a user or the version has picked the score of one class.
+    pub(super) fn is_of_one_class(&self) -> bool {
+        self.column.is_some()
+            || matches!(&self.classes[..], [other, class] if other.strip_prefix("not ") == Some(class))
+    }
+
     pub(super) fn are_classes(&self) -> bool {
         self.width == 1 && self.range.are_classes()
     }

@@ -74,12 +74,20 @@ async fn a_classifier_is_measured_by_its_labels_and_probabilities() {
         assert_eq!(result(&quality, Metric::Auc), (0.75, String::new()));
     }
     let words: ArrayRef = Arc::new(StringArray::from(vec!["stays", "stays", "leaves", "leaves"]));
-    let unnamed = measured(Arc::clone(&words), None, scores.clone(), &[]).await;
+    let mut unnamed = measured(Arc::clone(&words), None, scores.clone(), &[]).await;
+    let advice = "the positive class is not known: set --positive to 'leaves' or 'stays'";
+    assert_eq!(unnamed.measure(Metric::Auc).unwrap_err(), advice);
+    unnamed.set_positive(Some("stays"));
     assert_eq!(result(&unnamed, Metric::Auc), (0.25, "high scores have to mean 'stays'".to_owned()));
     let refused = unnamed.measure(Metric::Accuracy).unwrap_err();
     assert_eq!(refused, "the model gives probabilities, and does not name their classes");
-    let named = measured(words, None, scores, &["stays", "leaves"]).await;
+    let mut named = measured(words, None, scores, &["stays", "leaves"]).await;
     assert_eq!((result(&named, Metric::Auc).0, result(&named, Metric::Accuracy).0), (0.75, 0.75));
+    assert!(named.measure(Metric::Recall).unwrap_err().contains("--positive"));
+    for (positive, recall) in [("stays", 1.0), ("leaves", 0.5)] {
+        named.set_positive(Some(positive));
+        assert_eq!((result(&named, Metric::Recall).0, result(&named, Metric::Auc).0), (recall, 0.75));
+    }
 }
 
 #[tokio::test]

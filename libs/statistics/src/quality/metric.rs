@@ -172,6 +172,13 @@ impl Metric {
         )
     }
 
+    /// Whether the metric of a binary classifier changes if the other class is the positive one.
+    #[must_use]
+    pub const fn needs_positive(self) -> bool {
+        use Metric::*;
+        matches!(self, Precision | Recall | F1 | AveragePrecision | Calibration | Custom(_))
+    }
+
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|metric| metric.name() == name)

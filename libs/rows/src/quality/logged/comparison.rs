@@ -372,7 +372,10 @@ impl PairSampler<'_> {
         let [baseline_terms, candidate_terms] = terms;
         let mut differences = samples[1].differences(&samples[0], units);
         differences.extend(candidate_terms.differences(baseline_terms, &samples[0], units));
-        [baseline, candidate, differences]
+        [baseline, candidate, differences].map(|mut metrics| {
+            self.readings.iter().for_each(|reading| reading.remove_guesses(&mut metrics));
+            metrics
+        })
     }
 }
 

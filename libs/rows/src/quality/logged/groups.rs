@@ -298,9 +298,12 @@ impl Version {
             }
 
             group.metrics.extend(self.custom.measure(&indexes, &sample, &units));
+            reading.remove_guesses(&mut group.metrics);
             if is_overall && let LabelledSample::Classes(sample) = &sample {
                 group.confusion = sample.confusion();
-                group.calibration = sample.calibration_bins();
+                if reading.no_positive().is_none() {
+                    group.calibration = sample.calibration_bins();
+                }
             }
         }
 

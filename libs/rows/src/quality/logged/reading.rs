@@ -4,8 +4,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use starling_statistics::quality::class_names::{are_same, positive_column};
-use starling_statistics::quality::{ClassSample, LabelledSample, NumberSample, QualityQuery, Task};
+use starling_statistics::quality::class_names::{are_same, implied_positive, is_word, no_positive};
+use starling_statistics::quality::{
+    ClassSample, LabelledSample, MetricValues, NumberSample, QualityQuery, Task,
+};
 
 use super::OutputNames;
 use super::classes::{ModelClasses, are_indexes, respelled, sorted};
@@ -114,6 +116,8 @@ struct Classifier {
     /// The reason why the scores cannot be used.
     no_scores: Option<String>,
     not_probabilities: Option<String>,
+    /// The reason why neither of two classes is the positive one.
+    no_positive: Option<String>,
 }
 
 fn quoted(classes: &[String]) -> String {
@@ -412,6 +416,7 @@ impl<'a> QueryReader<'a> {
                 PredictedClassSource::Largest
             }),
             no_scores,
+            no_positive: None,
             not_probabilities: (!range.are_probabilities()).then(|| range.no_probability()),
             classes: classes.into(),
         };
@@ -439,8 +444,9 @@ impl<'a> QueryReader<'a> {
 
         // `missing` is the default label of predictions that get none, so it is probably the negative class.
         let missing = if requested_positive.is_none() { self.query.missing.as_deref() } else { None };
-        let is_stated = version.is_picked || !self.query.classes.is_empty() || self.query.threshold.is_some();
-        let default = positive_column(class_by_column(1).as_deref(), if is_stated { None } else { missing });
+        let columns = [0, 1].map(class_by_column);
+        let implied = implied_positive(columns.each_ref().map(Option::as_deref), missing);
+        let default = if version.is_picked { 1 } else { implied.unwrap_or(1) };
         let column = column.or_else(|| (!is_multiclass).then_some(default));
 
         // The model's name for the positive class. The labels may have another.
@@ -451,6 +457,7 @@ impl<'a> QueryReader<'a> {
         let model_positive = model_positive.or_else(|| class_by_column(column?));
         let model_negative = model.known.iter().find(|class| Some(*class) != model_positive.as_ref());
         let other_label = |than: &String| frequent.iter().find(|label| *label != than).cloned();
+        let mut has_score_classes = true;
         let positive =
             match (requested_positive.clone().or_else(|| model_positive.clone()), model_negative, column) {
                 (Some(positive), ..) => positive,
@@ -460,9 +467,19 @@ impl<'a> QueryReader<'a> {
                 (None, _, Some(column)) if !is_multiclass && are_indexes(&frequent, 2) => column.to_string(),
                 (None, _, Some(column)) if !is_multiclass => {
                     let in_order = sorted(&frequent);
-                    let positive =
-                        in_order.get(column).or_else(|| in_order.last()).cloned().unwrap_or_default();
-                    notes.push(format!("High scores are taken to mean '{positive}'; `positive` sets this."));
+                    let implied =
+                        implied_positive([0, 1].map(|at| in_order.get(at).map(String::as_str)), missing);
+                    let index =
+                        if in_order.iter().any(|label| is_word(label)) { implied } else { Some(column) };
+                    has_score_classes = index.is_some();
+                    let positive = in_order
+                        .get(index.unwrap_or(column))
+                        .or_else(|| in_order.last())
+                        .cloned()
+                        .unwrap_or_default();
+                    notes.extend(has_score_classes.then(|| {
+                        format!("High scores are taken to mean '{positive}'; `positive` sets this.")
+                    }));
                     positive
                 }
                 _ => return Err(version.unnamed_scores()),
@@ -476,6 +493,13 @@ impl<'a> QueryReader<'a> {
         });
         let negative =
             if *is_multiclass { None } else { model_negative.cloned().or_else(|| other_label(&positive)) };
+        let is_chosen = requested_positive.is_some()
+            || version.is_picked
+            || version.column.is_some() && has_score_classes;
+        // Until a second class is seen, the positive one is only known as the opposite of the first.
+        let seen_positive = (labels.contains(&positive) || model.has(&positive)).then_some(positive.as_str());
+        let has_positive =
+            is_chosen || implied_positive([negative.as_deref(), seen_positive], missing) == Some(1);
         let negative = negative.unwrap_or_else(|| format!("not {positive}"));
 
         // Checks that the labels fit the two chosen classes.
@@ -521,7 +545,18 @@ impl<'a> QueryReader<'a> {
         }
 
         let model_positive = model_positive.unwrap_or(positive);
-        let (score, classifier) = self.binary_classifier(version, classes, column, &model_positive);
+        let reason = (!has_positive).then(|| no_positive(classes.each_ref().map(String::as_str)));
+        let (score, mut classifier) = self.binary_classifier(version, classes, column, &model_positive);
+        if let Some(reason) = reason {
+            notes.push(format!("Some metrics are left out, because {reason}."));
+            if !has_score_classes {
+                classifier.no_scores = Some(reason.clone());
+            }
+            if !has_score_classes || self.query.threshold.is_some() {
+                classifier.predicted = Err(reason.clone());
+            }
+            classifier.no_positive = Some(reason);
+        }
         Ok(VersionReader { notes, score, classifier: Some(classifier) })
     }
 
@@ -570,6 +605,7 @@ impl<'a> QueryReader<'a> {
                 .collect(),
             class_by_column: (0..width.max(2)).map(|index| u16::from(Some(index) == column)).collect(),
             predicted,
+            no_positive: None,
             no_scores: score.is_none().then(|| version.unnamed_scores()),
             not_probabilities: (!range.are_probabilities()).then(|| range.no_probability()),
             classes: classes.into(),
@@ -757,7 +793,23 @@ impl VersionReader {
     }
 
     pub(super) fn positive(&self) -> Option<String> {
-        self.classes().filter(|classes| classes.len() == 2).map(|classes| classes[1].clone())
+        match self.classifier.as_ref()? {
+            Classifier { classes, no_positive: None, .. } if classes.len() == 2 => Some(classes[1].clone()),
+            _ => None,
+        }
+    }
+
+    /// The reason why the metrics that need a positive class are unknown.
+    pub(super) fn no_positive(&self) -> Option<&String> {
+        self.classifier.as_ref()?.no_positive.as_ref()
+    }
+
+    /// Replaces each value that needs an unknown positive class by the reason.
+    pub(super) fn remove_guesses(&self, metrics: &mut MetricValues) {
+        let Some(reason) = self.no_positive() else { return };
+        for (_, value) in metrics.iter_mut().filter(|(metric, _)| metric.needs_positive()) {
+            *value = Err(reason.clone());
+        }
     }
 
     /// Whether both versions have the same task and the same positive labels, however they spell their classes.

@@ -1,6 +1,6 @@
 //! Converts a classifier's scored table to a labelled sample, by the same rules as for the inference log.
 
-use starling_statistics::quality::{LabelledSample, QualityQuery, Task};
+use starling_statistics::quality::{LabelledSample, Metric, QualityQuery, Task};
 
 use super::OutputNames;
 use super::codes::{Dictionary, NONE};
@@ -21,9 +21,12 @@ pub(in crate::quality) struct TableRow<'a> {
 }
 
 /// Returns the sample and the notes on how it was read. `classes` are those of the scores, if they are known.
+/// Fails if the `metric` needs a positive class, and there is none.
 pub(in crate::quality) fn read<'a>(
     score_name: &str,
     classes: Vec<String>,
+    positive: Option<String>,
+    metric: Metric,
     table: impl Iterator<Item = TableRow<'a>>,
 ) -> Result<(LabelledSample, Vec<String>), RowsError> {
     let mut labels = Dictionary::default();
@@ -38,11 +41,16 @@ pub(in crate::quality) fn read<'a>(
         return Err(RowsError::Refused("there are too many classes for this metric".to_owned()));
     }
     let values = Vec::from_iter(labels.texts().map(|label| Value::Text(label.to_owned())));
-    let query = QualityQuery { task: Some(Task::Multiclass), classes, ..QualityQuery::default() };
+    let query = QualityQuery { task: Some(Task::Multiclass), classes, positive, ..QualityQuery::default() };
     let reader =
         QueryReader::new(&query, None, NO_NAMES, &values, &predicted, rows.iter().map(|row| row.label));
     // A scored table has no version name, and no other version to be compared with.
     let reading = reader.reading("", &predictions, None).map_err(RowsError::Refused)?;
+    if metric.needs_positive()
+        && let Some(reason) = reading.no_positive()
+    {
+        return Err(RowsError::Refused(reason.clone()));
+    }
     rows.retain(|row| reader.is_usable(&reading, &predictions, row));
     Ok((reader.sample(&reading, &predictions, rows.iter()), reading.notes))
 }

@@ -275,6 +275,16 @@ async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> R
         quality::check(node, &name, &text, request.dry_run).await?;
     }
 
+    // In a dry run, the `quality` of the same manifest has not been applied.
+    if !request.dry_run
+        && kind == Alert::NAME
+        && let Ok(condition) = alerts::condition_of(&text)
+    {
+        let state = running.consensus.applied().state;
+        let mut models = state.models.iter().filter(|model| caller.models.cover(model.name.as_str()));
+        models.try_for_each(|model| Quality::check_alert(&state, model, &condition)).map_err(invalid)?;
+    }
+
     if kind == Ranking::NAME {
         let document: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         let ranking = serde_json::from_value::<Ranking>(document["spec"].clone()).ok();

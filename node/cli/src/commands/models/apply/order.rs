@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 use starling_connectors::lookups::{Inputs, Lookup};
 use starling_connectors::remotes::Remote;
 use starling_control::catalog::KINDS;
+use starling_monitoring::alerts::condition_of;
 use starling_monitoring::inference_log::Capture;
 use starling_monitoring::quality::Quality;
 use starling_resources::envelope::Envelope;
@@ -90,12 +91,16 @@ pub fn steps(
         Step::Write(added_bindings),
     ];
     steps.extend((0..model_count).map(Step::Model));
-    steps.push(Step::Write(declared.iter().filter(is_other).cloned().collect()));
+    let needs_quality =
+        |document: &Document| condition_of(&document.text).is_ok_and(|it| it.needs_positive());
+    let (last, others): (Vec<_>, Vec<_>) = declared.iter().filter(is_other).cloned().partition(needs_quality);
+    steps.push(Step::Write(others));
     steps.extend(rebindings);
     steps.push(Step::Write(final_captures));
 
-    // The node checks a model's `quality` against the other documents.
+    // The node checks a model's `quality` against the other documents, and some alerts against it.
     steps.push(Step::Write(documents_of_kind(Quality::NAME).cloned().collect()));
+    steps.extend((!last.is_empty()).then_some(Step::Write(last)));
     Ok(steps)
 }
 

@@ -116,6 +116,9 @@ pub struct CiArgs {
     /// output for a classifier's metrics, the first floating-point output for a regression's]
     #[arg(long, value_name = "OUTPUT", requires = "labels")]
     score: Option<String>,
+    /// The one of two classes that precision, recall, f1 and averagePrecision are about. Needed if the classes are words
+    #[arg(long, value_name = "CLASS", requires = "labels")]
+    positive: Option<String>,
     /// Minimum auc, averagePrecision, accuracy, precision, recall, f1 or r2 on --labels, such as auc=0.8. May be repeated
     #[arg(long, value_name = "MEASURE=NUMBER", requires = "labels", value_parser = limits::at_least)]
     min: Vec<Limit>,
@@ -271,6 +274,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     if let Some(Rows { file, options }) = &labelled {
         let (model, mut quality) = ScoreCollector::from_model(watched_candidate.clone(), measured);
         quality.set_score_classes(&score_classes.unwrap_or_default());
+        quality.set_positive(args.positive.as_deref());
         let refused = score_file(model, file, options, &mut quality).await;
         let refused = refused.map_err(explain_labels_error)?;
         for limit in args.min.iter().chain(&args.max) {
