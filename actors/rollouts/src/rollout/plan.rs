@@ -163,9 +163,14 @@ pub fn plan(input: &PlanInput<'_>) -> RolloutPlan {
         |window| Some((window, memory.lookback.last_window(rollout, window, input.measures, input.now)?));
     let last_windows = windows().filter_map(with_counts).collect();
     let mut gates = judge(rollout, input.model, &stage, input.measures, &last_windows, &memory.streaks);
-    if memory.past_holds.has_accepted_outputs(rollout) {
-        let holding = gates.iter_mut().filter(|gate| gate.effect == GateEffect::Holds);
-        holding.for_each(|gate| gate.effect = GateEffect::Informs);
+    for gate in &mut gates {
+        if gate.effect == GateEffect::Holds && memory.past_holds.has_accepted_outputs(rollout) {
+            gate.effect = GateEffect::Informs;
+        }
+        if let Some(at) = gate.quality.as_ref().and_then(|progress| progress.measured_at) {
+            let seconds = input.now.as_micros().saturating_sub(at.as_micros()) / 1_000_000;
+            gate.notes.push(format!("measured {seconds} s ago"));
+        }
     }
     let arms = arms::analyze(input, &memory.p_values);
     // A step is deferred if it would give traffic to a version that no live node has loaded.

@@ -32,6 +32,7 @@ pub struct QualityProgress {
     pub too_few_events: Option<u64>,
     /// With too few events, names a version whose metric cannot be computed, and the reason. More events may not help.
     pub unknown: Option<String>,
+    pub measured_at: Option<LogTime>,
 }
 
 impl QualityProgress {

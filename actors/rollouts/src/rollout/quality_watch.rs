@@ -86,7 +86,8 @@ async fn measure(
                 let known = controller.quality.lock();
                 let now = controller.consensus.log_time_now();
                 let before = known.get(&rollout.started_at).and_then(|gates| gates.get(&index));
-                progress.insert(index, so_far.after(before, now));
+                progress
+                    .insert(index, QualityProgress { measured_at: Some(now), ..so_far.after(before, now) });
             }
         }
     }
