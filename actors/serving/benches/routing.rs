@@ -22,15 +22,16 @@ use starling_domain::{
     ModelCommand, NodeId, Ordinal, PartsPerMillion, Principal, RequestId, RolloutCommand, RouteCommand,
     Signature, State, VersionRef, WallTime,
 };
-use starling_proto::inference::InferParameter;
 use starling_proto::inference::infer_parameter::ParameterChoice;
+use starling_proto::inference::model_infer_response::InferOutputTensor;
+use starling_proto::inference::{InferParameter, ModelInferResponse};
 use starling_serving::ParameterMap;
 use starling_serving::routing::decision_ids::DecisionIds;
 use starling_serving::routing::router::{RouteRequest, route};
 use starling_serving::routing::routing_table::RoutingTable;
 use starling_serving::routing::rule_matching::Attributes;
-use starling_serving::traffic::RequestOutcome;
 use starling_serving::traffic::request_counts::RequestCounts;
+use starling_serving::traffic::{RequestOutcome, non_finite};
 use uuid::Uuid;
 
 const MODEL: &str = "digits";
@@ -273,5 +274,28 @@ fn counting(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, routing, counting);
+/// Measures the search for NaN in a response. The budgets are 50 ns for 16 floats, and 500 ns for 1,024.
+fn scanning(criterion: &mut Criterion) {
+    let mut group = criterion.benchmark_group("scanning");
+    for floats in [16, 1_024] {
+        let output = InferOutputTensor {
+            name: "y".into(),
+            datatype: "FP32".into(),
+            shape: vec![1, floats],
+            ..Default::default()
+        };
+        let raw = Vec::from_iter((0..floats).flat_map(|value| (value as f32).to_le_bytes()));
+        let response = ModelInferResponse {
+            outputs: vec![output],
+            raw_output_contents: vec![raw.into()],
+            ..Default::default()
+        };
+        group.bench_function(BenchmarkId::from_parameter(floats), |bencher| {
+            bencher.iter(|| non_finite::is_in(black_box(&response)))
+        });
+    }
+    group.finish();
+}
+
+criterion_group!(benches, routing, counting, scanning);
 criterion_main!(benches);
