@@ -10,7 +10,7 @@ use serde_json::Value;
 use starling_domain::{Resource, State};
 use starling_monitoring::inference_log::Capture;
 use starling_monitoring::inference_log::batch_entries::BatchLogSettings;
-use starling_monitoring::inference_log::node_log::hash_key;
+use starling_monitoring::inference_log::hash_keys;
 use starling_raft::consensus::Consensus;
 use starling_resources::document::spec_of;
 use starling_resources::pass_through::PassThrough;
@@ -75,7 +75,7 @@ impl AttemptLog {
             first_decision: first_decision(assignment, task.partition, model_id).to_string(),
             capture,
             pass_through: pass_through.map(|spec| spec.fields).unwrap_or_default(),
-            hash_key: hash_key(consensus),
+            hash_keys: hash_keys(consensus),
         };
         Ok((Self { attempt, unfinished, part: task.piece.clone() }, settings))
     }

@@ -238,6 +238,10 @@ impl InferenceLogger {
         rules.is_sampled(decision).then(|| Arc::clone(rules))
     }
 
+    pub fn rules_of(&self, model_id: u64) -> Option<Arc<CaptureRules>> {
+        self.rules.load().get(&model_id).cloned()
+    }
+
     /// Whether the model with this id has an inference log.
     pub fn is_logged(&self, model_id: u64) -> bool {
         self.rules.load().contains_key(&model_id)

@@ -6,7 +6,20 @@ use serde::Serialize;
 use super::{ClusterId, Event, FeatureLevel, LogTime, Rejection, State, WallTime};
 use crate::codec::{Decode, Encode};
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+/// Feature level from which a cluster has a [`HashKey`].
+pub const HASH_KEY_SINCE: FeatureLevel = FeatureLevel::new(21);
+
+/// The secret key of the hashes in the inference log. Nothing can print it.
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct HashKey(pub [u8; 32]);
+
+impl std::fmt::Debug for HashKey {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("HashKey")
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cluster {
     /// `None` until the founding entry is applied.
     pub id: Option<ClusterId>,
@@ -16,6 +29,8 @@ pub struct Cluster {
     pub log_time: LogTime,
     /// Leader's wall clock at the last entry.
     pub wall_time: WallTime,
+    /// `None` until a model is logged.
+    pub hash_key: Option<HashKey>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +47,8 @@ pub enum ClusterCommand {
     },
     /// Makes every node record the digest of its state when it applies the entry.
     Checkpoint,
+    /// Does nothing if the cluster has a key.
+    SetHashKey { key: HashKey },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -46,6 +63,10 @@ pub enum ClusterEvent {
     },
     /// Every node recorded the digest of its state.
     CheckpointTaken {},
+    HashKeySet {
+        #[serde(skip)]
+        key: HashKey,
+    },
 }
 
 impl ClusterEvent {
@@ -55,6 +76,7 @@ impl ClusterEvent {
             Self::ClusterFounded { .. } => "ClusterFounded",
             Self::FeatureLevelRaised { .. } => "FeatureLevelRaised",
             Self::CheckpointTaken {} => "CheckpointTaken",
+            Self::HashKeySet { .. } => "HashKeySet",
         }
     }
 }
@@ -93,6 +115,8 @@ pub(super) fn decide(state: &State, command: &ClusterCommand) -> Result<Vec<Even
             vec![ClusterEvent::FeatureLevelRaised { level: *level }]
         }
         ClusterCommand::Checkpoint => vec![ClusterEvent::CheckpointTaken {}],
+        ClusterCommand::SetHashKey { .. } if state.cluster.hash_key.is_some() => vec![],
+        ClusterCommand::SetHashKey { key } => vec![ClusterEvent::HashKeySet { key: *key }],
     };
     Ok(events.into_iter().map(Event::Cluster).collect())
 }
@@ -102,5 +126,6 @@ pub(super) fn evolve(state: &mut State, event: &ClusterEvent) {
         ClusterEvent::ClusterFounded { cluster_id } => state.cluster.id = Some(*cluster_id),
         ClusterEvent::FeatureLevelRaised { level } => state.cluster.feature_level = *level,
         ClusterEvent::CheckpointTaken {} => {}
+        ClusterEvent::HashKeySet { key } => state.cluster.hash_key = Some(*key),
     }
 }

@@ -30,7 +30,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 pub use clock::{LogTime, WallTime};
-pub use cluster::{Cluster, ClusterCommand, ClusterEvent};
+pub use cluster::{Cluster, ClusterCommand, ClusterEvent, HASH_KEY_SINCE, HashKey};
 use codec::{Decode, Encode};
 pub use handover::CopyStamp;
 pub use identifiers::{
@@ -113,6 +113,7 @@ impl Command {
             Self::Model(ModelCommand::SetMemory { .. }) => placement::MEMORY_RANKS_SINCE,
             Self::Model(ModelCommand::SetClasses { .. }) => models::CLASSES_SINCE,
             Self::Model(ModelCommand::SetPlacement { idle_millis: Some(_), .. }) => placement::IDLE_SINCE,
+            Self::Cluster(ClusterCommand::SetHashKey { .. }) => HASH_KEY_SINCE,
             Self::Cluster(_) | Self::Member(_) | Self::Model(_) | Self::Route(_) => FeatureLevel::new(1),
         }
     }

@@ -12,10 +12,8 @@ use super::inference_log::{read, table_of};
 
 /// Parses the filter's SQL condition. The result also matches values that were logged as hashes.
 pub(super) fn condition(which: RowFilter) -> Result<RowCondition, RowsError> {
-    let hasher = Hasher::new(&which.hash_key);
-    let hasher =
-        hasher.ok_or_else(|| RowsError::Refused("the cluster's id is not a valid key".to_owned()))?;
-    RowCondition::parse(&which.condition, move |value| hasher.hash(value))
+    let hasher = Hasher::new(&which.hash_keys);
+    RowCondition::parse(&which.condition, move |value| hasher.all_hashes(value))
 }
 
 /// Writes the matching requests to a file as JSON, by prediction id (`decision`). Returns their number.
@@ -33,7 +31,8 @@ pub(super) async fn find(
     }
 
     let condition = condition(which)?;
-    let SearchResult { is_recorded, missing, requests } = find_rows(&tables, &rows, &condition).await?;
+    let SearchResult { is_recorded, missing, requests, with_lost_key } =
+        find_rows(&tables, &rows, &condition).await?;
     let count = requests.len() as u64;
     let matched = |(decision, FoundRequest { request_id, time, rows, item_keys, has_other_rows })| {
         (
@@ -49,7 +48,7 @@ pub(super) async fn find(
     };
     let requests = requests.into_iter().map(matched).collect();
 
-    let found = MatchedDecisions { is_recorded, missing, requests, ids: condition.ids() };
+    let found = MatchedDecisions { is_recorded, missing, requests, ids: condition.ids(), with_lost_key };
     std::fs::write(out, serde_json::to_vec(&found).map_err(std::io::Error::from)?)?;
     Ok(count)
 }

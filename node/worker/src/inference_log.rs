@@ -170,7 +170,7 @@ async fn expire_outcomes(location: &str, retention: OutcomeRetention) -> Result<
 async fn compact(location: &str, name: &str, expired: Option<ExpiredRows>) -> Result<(), RowsError> {
     // `parse` takes a hash function for hashed fields. This condition compares none, so a dummy is enough.
     let parse = |ExpiredRows { condition, before }| {
-        RowCondition::parse(&condition, |_| String::new()).map(|condition| Expired { condition, before })
+        RowCondition::parse(&condition, |_| Vec::new()).map(|condition| Expired { condition, before })
     };
     table(location, name)?
         .with_progress(report_progress)

@@ -23,7 +23,7 @@ use crate::scoring::pipeline;
 
 /// Writes the report to the task's file.
 pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
-    let QualityWork { request, predictions, shadows, hash_key, hashed, dropped, out } = task;
+    let QualityWork { request, predictions, shadows, hash_keys, hashed, dropped, out } = task;
     let redacted = [&hashed[..], &dropped].concat();
     let log = LogFiles::open(&predictions).await?;
 
@@ -45,13 +45,12 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
         database::configure(request.databases);
     }
 
-    let hasher = Hasher::new(&hash_key)
-        .ok_or_else(|| RowsError::Refused("the cluster's id is not a valid key".to_owned()))?;
+    let hasher = Hasher::new(&hash_keys);
     let measurement = QualityMeasurement {
         query: &request.query,
         recording: &LoggedTables { model: request.model, tables: predictions },
         log,
-        hash: Box::new(move |value| hasher.hash(value)),
+        hash: Box::new(move |value| hasher.all_hashes(value)),
         is_redacted: &|name| is_match(&redacted, name),
         names: OutputNames { is_label, is_probability, score_rank },
         // A prediction id encodes the request's bucket in a traffic split, and the version that a rollout assigned.

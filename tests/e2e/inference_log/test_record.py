@@ -123,7 +123,7 @@ class Record(unittest.TestCase):
         self.ask(3, parameters={"ssn": "078-05-1120", "customer": "Grace Hopper"}, headers={"x-starling-key": "ada@example.com"})
         rows = self.query("SELECT key, parameters.customer AS customer FROM digits")
         self.assertEqual(len({(row["key"], row["customer"]) for row in rows}), 1)
-        self.assertRegex(rows[0]["customer"], "^[A-Za-z0-9_-]{22}$")
+        self.assertRegex(rows[0]["customer"], "^k[0-9a-f]{6}[.][A-Za-z0-9_-]{22}$")
         self.assertNotIn("output_label", json.dumps(self.query("SELECT * FROM digits LIMIT 1")))
         for file, content in contents_under(self.node.data / "record").items():
             for secret in (b"078-05-1120", b"Grace Hopper", b"ada@example.com"):
@@ -567,7 +567,7 @@ class TypesAndNames(unittest.TestCase):
         self.assertEqual(self.node.infer("people", {"inputs": inputs, "parameters": {"Ssn": "078-05-1120"}})[0], 200)
         (row,) = json.loads(self.node.run("query", "SELECT * FROM people", "-o", "json"))
         self.assertNotIn("078-05-1120", json.dumps(row))
-        self.assertEqual((row["inputs"], len(row["outputs"]["seen"])), ({"customer": "ada"}, 22))
+        self.assertEqual((row["inputs"], len(row["outputs"]["seen"])), ({"customer": "ada"}, 30))
         for said in (self.capture("people", spec, "--dry-run"), self.capture("people", spec), self.node.run("describe", "model", "people")):
             self.assertIn("`drop: [custmer]` fits no input or output of model people", said)
             self.assertIn("did you mean 'customer'?", said)

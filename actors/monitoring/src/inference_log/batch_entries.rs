@@ -27,7 +27,8 @@ use starling_serving::inference_log::CaptureRules;
 use starling_tensors::bytes_elements;
 
 use super::Capture;
-use super::entry::{Hasher, Redactor, unix_micros};
+use super::entry::{Redactor, unix_micros};
+use super::hashing::{HashKeys, Hasher};
 use super::input_gaps::MissingValues;
 use super::resolved_rules::ResolvedRules;
 
@@ -57,8 +58,7 @@ pub struct BatchLogSettings {
     pub capture: serde_json::Value,
     /// The model's pass-through fields.
     pub pass_through: Vec<String>,
-    /// Key that values are hashed with.
-    pub hash_key: Vec<u8>,
+    pub hash_keys: HashKeys,
 }
 
 /// Tensors by name, each with the rows on its first axis.
@@ -100,8 +100,7 @@ impl BatchLog {
         let BatchLogSettings { folder, model, version, job, run, scheduled_for, period, node, .. } = settings;
         let rules = serde_json::from_value::<Capture>(settings.capture)?.rules();
         let resolved = ResolvedRules::new(&rules, signature, signature.matrix.as_slice());
-        let hasher =
-            Hasher::new(&settings.hash_key).ok_or_else(|| io::Error::other("the cluster's id is no key"))?;
+        let hasher = Hasher::new(&settings.hash_keys);
         let first_decision = settings.first_decision.parse().map_err(io::Error::other)?;
         let event_time = settings.event_time;
         let logged_time = event_time.and_then(|time| jiff::Timestamp::try_from(time).ok());

@@ -7,11 +7,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use hmac::{Hmac, Mac};
-use sha2::Sha256;
 use starling_domain::models::DataType;
 use starling_engine::batching::request_rows::{broadcast_row_count, repeat_single_rows};
 use starling_engine::error::bounded;
@@ -37,29 +33,11 @@ use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, integer, text};
 use starling_tensors::missing::MISSING_PARAMETER;
 
+use super::hashing::Hasher;
 use super::input_gaps::{self, MissingValues};
 use super::list_rows;
 use super::names::{self, NameSet};
 use super::resolved_rules::{LoggedFormat, LoggedFormats, ResolvedRules, RulesCache};
-
-const HASH_BYTES: usize = 16;
-
-/// Computes keyed hashes (HMAC-SHA256) with the cluster's key.
-#[derive(Clone)]
-pub struct Hasher(Hmac<Sha256>);
-
-impl Hasher {
-    /// `key` is the id of the cluster in bytes.
-    pub fn new(key: &[u8]) -> Option<Self> {
-        Hmac::new_from_slice(key).ok().map(Self)
-    }
-
-    /// Returns the hash in the form in which it is recorded.
-    pub fn hash(&self, text: &[u8]) -> String {
-        let hash = self.0.clone().chain_update(text).finalize().into_bytes();
-        URL_SAFE_NO_PAD.encode(&hash[..HASH_BYTES])
-    }
-}
 
 pub(super) fn entry(captured: CaptureEntry, hasher: &Hasher, cache: &mut RulesCache) -> Entry {
     let entry = match captured {
@@ -122,7 +100,7 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
     let Prediction { rows, inputs, outputs, kept, .. } = redactor.without_revealing_inputs(&captured, values);
     let mut logged = Prediction { inputs, outputs, kept, ..without_values(&captured, rows, &redactor) };
     if let Some((list, rules)) = captured.list.as_ref().zip(schema.ranking.as_ref()) {
-        list_rows::add_items(&mut logged, list, &rules.items, &redactor);
+        list_rows::add_items(&mut logged, list, &rules.items, &captured.rules, &redactor);
         list_rows::broadcast_rows(&mut logged, list, &captured.version);
     }
     logged
@@ -425,7 +403,6 @@ mod tests {
 
     #[test]
     fn numbers_are_hashed_as_people_write_them() {
-        let hasher = Hasher::new(b"key").unwrap();
         let one = |datatype, bytes: &[u8]| {
             String::from_utf8(text(datatype, Elements::new(datatype, bytes).get(0).unwrap()).into()).unwrap()
         };
@@ -434,9 +411,6 @@ mod tests {
         assert_eq!(one(DataType::Uint8, &[200]), "200");
         assert_eq!(one(DataType::Fp32, &42_f32.to_le_bytes()), "42");
         assert_eq!(one(DataType::Bytes, b"\x02\0\0\x0042"), "42");
-        assert_eq!(hasher.hash(b"42"), hasher.hash(b"42"));
-        assert_ne!(hasher.hash(b"42"), Hasher::new(b"other").unwrap().hash(b"42"));
-        assert_eq!(hasher.hash(b"42").len(), 22);
     }
 
     #[test]
@@ -456,7 +430,7 @@ mod tests {
             hash: vec!["CustomerId".to_owned()],
             key: KeyCapture::Nothing,
         };
-        let hasher = Hasher::new(b"key").unwrap();
+        let hasher = Hasher::new(&Default::default());
         let rules = ResolvedRules::new(&rules, &signature, &[]);
         let kept = Redactor { rules: &rules, hasher: &hasher };
         let seven = |name| {

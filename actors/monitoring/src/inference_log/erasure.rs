@@ -17,7 +17,8 @@ use uuid::Uuid;
 
 use super::copies::copy_stamps::Stamps;
 use super::copies::mark_changed;
-use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, hash_key, table, work};
+use super::hashing::hash_keys;
+use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, table, work};
 use super::stores::{ErasedCounts, Origin, Store};
 use super::worker_protocol::{LogWork, MatchedDecisions, RowFilter};
 use super::{erased_rows, peers};
@@ -174,11 +175,23 @@ impl InferenceLog {
         }
 
         if problems.is_empty() {
-            return Ok(counts);
+            return lost_key_error(&counts, &matched.with_lost_key).map_or(Ok(counts), Err);
         }
 
         Err(incomplete_error(&counts, problems))
     }
+}
+
+fn lost_key_error(counts: &ErasedCounts, unsearched: &[(u64, i64, i64)]) -> Option<InferenceLogError> {
+    let (rows, first, last) =
+        unsearched.iter().copied().reduce(|all, one| (all.0 + one.0, all.1.min(one.1), all.2.max(one.2)))?;
+    let [first, last] =
+        [first, last].map(|micros| jiff::Timestamp::from_microsecond(micros).unwrap_or_default());
+    Some(InferenceLogError::Failed(format!(
+        "{} rows are gone, but up to {rows} cannot be searched, because their hashes are from a key that the restored \
+         backup lacks; erase all rows of their period with --where \"time BETWEEN '{first}' AND '{last}'\"",
+        counts.get(&Store::Predictions).copied().unwrap_or_default(),
+    )))
 }
 
 /// The error of an erasure after which some nodes may still have rows.
@@ -373,7 +386,7 @@ impl InferenceLogInner {
 
     /// Builds the row filter for an SQL condition, with the key that is needed to match hashed values.
     pub(super) fn which(&self, condition: String) -> RowFilter {
-        RowFilter { condition, hash_key: hash_key(&self.consensus) }
+        RowFilter { condition, hash_keys: hash_keys(&self.consensus) }
     }
 
     /// Searches everything on this node: its tables, its journal, and the copies of nodes that are

@@ -13,7 +13,8 @@ use starling_proto::record::{Entry, JoinedPredictions, Prediction, Tensor};
 use starling_serving::inference_log::{CaptureEntry, Captured, Column, MessageCopy};
 use starling_tensors::bytes_elements;
 
-use super::entry::{Hasher, Redactor, entry, without_values};
+use super::entry::{Redactor, entry, without_values};
+use super::hashing::Hasher;
 use super::resolved_rules::{ResolvedRules, RulesCache};
 
 /// Keeps an entry far below the largest record of the journal.
@@ -263,7 +264,7 @@ mod tests {
             }))
         };
 
-        let hasher = Hasher::new(b"key").unwrap();
+        let hasher = Hasher::new(&Default::default());
         let mut cache = RulesCache::default();
         let all = Vec::from_iter(entries([1, 2, 3].map(captured).into(), &hasher, &mut cache).map(|it| it.0));
         let alone = [1, 2, 3].map(|number| entry(captured(number), &hasher, &mut cache));

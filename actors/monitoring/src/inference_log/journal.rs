@@ -23,7 +23,7 @@ use starling_raft::atomic_file;
 use starling_raft::frames::{self, RECORD_BYTES_MAX};
 use tokio::sync::oneshot;
 
-use super::entry::Hasher;
+use super::hashing::Hasher;
 use super::joined_rows;
 use super::omissions::Omissions;
 use super::resolved_rules::RulesCache;
@@ -591,7 +591,7 @@ mod tests {
     #[tokio::test]
     async fn nobody_waits_for_the_files_of_a_journal_that_has_ended() {
         let folder = tempfile::tempdir().unwrap();
-        let hasher = Hasher::new(b"key").unwrap();
+        let hasher = Hasher::new(&Default::default());
         let journal = Journal::start(folder.path().to_owned(), 1, hasher, &Registry::new()).unwrap();
         journal.close().await;
         while !journal.waiting.lock().has_ended {
@@ -603,7 +603,7 @@ mod tests {
     #[tokio::test]
     async fn queued_entries_are_written_when_close_returns() {
         let folder = tempfile::tempdir().unwrap();
-        let hasher = Hasher::new(b"key").unwrap();
+        let hasher = Hasher::new(&Default::default());
         let journal = Journal::start(folder.path().to_owned(), 1, hasher, &Registry::new()).unwrap();
         let entry = Entry { entry: Some(OneOf::Reward(Reward::default())) };
         journal.put(Queued::Built(vec![entry; 10_000]), None);

@@ -12,7 +12,8 @@ use starling_proto::record::{Entry, Label as LabelEntry, Reward};
 use starling_resources::ranking::Ranking;
 use starling_serving::inference_log::InferenceLogger;
 
-use super::entry::{Hasher, unix_micros};
+use super::entry::unix_micros;
+use super::hashing::Hasher;
 use crate::feedback::item::{Disposition, Feedback, Receipt, RewardInput};
 use crate::feedback::label::{Label, ParsedFeedback, RequestRef};
 
@@ -32,7 +33,7 @@ impl FeedbackEntries {
         items: Vec<Result<ParsedFeedback, Receipt>>,
         state: &State,
         inference_logger: &InferenceLogger,
-        hasher: Option<&Hasher>,
+        hasher: &Hasher,
         is_allowed: Option<&dyn Fn(&str) -> bool>,
     ) -> (Self, Vec<Result<Feedback, Receipt>>) {
         let visible = state
@@ -93,7 +94,7 @@ struct Models<'a> {
     is_limited: bool,
     state: &'a State,
     inference_logger: &'a InferenceLogger,
-    hasher: Option<&'a Hasher>,
+    hasher: &'a Hasher,
 }
 
 impl Models<'_> {
@@ -186,17 +187,16 @@ impl Models<'_> {
             RequestRef::RequestId { id, .. } => (String::new(), id.clone()),
         };
         let (value, name) = value_and_label(&label.reward_input);
+        let item_key = |id: &String| {
+            let rules = self.inference_logger.rules_of(self.state.models.get(model)?.id)?;
+            Some(self.hasher.item_key(&rules, &Ranking::from_model(self.state, model)?.items, id.as_bytes()))
+        };
         OneOf::Label(LabelEntry {
             model: model.to_owned(),
             decision,
             request_id,
             row: label.row,
-            item_key: label
-                .item
-                .as_ref()
-                .zip(self.hasher)
-                .map(|(id, hasher)| hasher.hash(id.as_bytes()))
-                .unwrap_or_default(),
+            item_key: label.item.as_ref().and_then(item_key).unwrap_or_default(),
             arrived_unix_us: next_arrival_micros(),
             observed_unix_us: label.observed_unix_micros,
             value,

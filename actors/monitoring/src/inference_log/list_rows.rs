@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use starling_domain::models::TensorSpec;
 use starling_proto::record::omission::Reason;
 use starling_proto::record::{Omission, Prediction, Tensor};
+use starling_serving::inference_log::CaptureRules;
 use starling_serving::request_schema::ranking::ServedList;
 use starling_serving::routing::routing_table::RoutedVersion;
 use starling_tensors::element_count;
@@ -22,7 +23,13 @@ pub(super) const REPEATED_BYTES_MAX: usize = 16 << 20;
 
 /// Adds the ranks, and the ids of the returned items. Click feedback is joined to its row by the item key, a hash of
 /// the id. If an id occurs several times, only its best-ranked row gets the key, so that a click labels one row.
-pub(super) fn add_items(logged: &mut Prediction, list: &ServedList, id_field: &str, redactor: &Redactor<'_>) {
+pub(super) fn add_items(
+    logged: &mut Prediction,
+    list: &ServedList,
+    id_field: &str,
+    rules: &CaptureRules,
+    redactor: &Redactor<'_>,
+) {
     logged.ranks = vec![0; list.order.len()];
     logged.item_keys = vec![String::new(); list.order.len()];
     for (row, rank) in list.order.iter().zip(1..) {
@@ -33,8 +40,9 @@ pub(super) fn add_items(logged: &mut Prediction, list: &ServedList, id_field: &s
     let mut seen = HashSet::new();
     for (row, id) in list.order.iter().zip(&list.ids) {
         let Some(text) = id.text() else { continue };
-        let key = redactor.hasher.hash(text);
-        let formatted = if is_hashed { Some(key.clone()) } else { String::from_utf8(text.to_vec()).ok() };
+        let key = redactor.hasher.item_key(rules, id_field, text);
+        let formatted =
+            if is_hashed { Some(redactor.hasher.hash(text)) } else { String::from_utf8(text.to_vec()).ok() };
         if !is_dropped {
             logged.items.extend(formatted.map(|formatted| (*row as u32, formatted)));
         }

@@ -17,6 +17,7 @@ mod entry;
 mod erased_rows;
 mod erasure;
 mod forwarding;
+mod hashing;
 pub mod input_gaps;
 mod joined_rows;
 pub mod journal;
@@ -39,7 +40,7 @@ pub mod worker_protocol;
 
 pub use backgrounds::VersionBackground;
 pub use cases::{LoggedCases, recorded_inputs, redacted_names};
-pub use entry::Hasher;
+pub use hashing::{HashKeys, Hasher, ensure_key, hash_keys};
 pub use labels::FeedbackEntries;
 pub use node_log::{InferenceLog, InferenceLogConfig};
 pub use peers::PeerRecordService;

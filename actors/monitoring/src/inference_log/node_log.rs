@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use prometheus::Registry;
-use starling_domain::{LogIndex, NodeId, State};
+use starling_domain::{NodeId, State};
 use starling_proto::admin::AnswerFormat;
 use starling_proto::record::Entry;
 use starling_raft::cluster_node::ClusterNode;
@@ -35,7 +35,7 @@ use super::copies::CopyReport;
 use super::copies::restored_disk::DiskHistory;
 use super::copies::spare_copies::SpareCopies;
 use super::copies::transfer::DELTA_LOG;
-use super::entry::Hasher;
+use super::hashing::{Hasher, add_key_after_upgrade, hash_keys};
 use super::journal::Journal;
 use super::losses::ALL_TIME;
 use super::named_tables::{models_in, models_to_open, tables_to_copy};
@@ -168,8 +168,8 @@ impl From<io::Error> for InferenceLogError {
 
 impl InferenceLog {
     /// Hashes values as this log does.
-    pub fn hasher(&self) -> Option<Hasher> {
-        Hasher::new(&hash_key(&self.record.consensus))
+    pub fn hasher(&self) -> Hasher {
+        Hasher::new(&hash_keys(&self.record.consensus))
     }
 
     /// Opens the journal, and starts the tasks of the inference log on the caller's runtime.
@@ -183,8 +183,7 @@ impl InferenceLog {
     ) -> io::Result<Self> {
         let consensus = cluster.consensus.clone();
         let folder = cluster.data_dir().join("record");
-        let hasher = Hasher::new(&hash_key(&consensus))
-            .ok_or_else(|| io::Error::other("the cluster's id is no key"))?;
+        let hasher = Hasher::new(&hash_keys(&consensus));
         let journal = Journal::start(folder.join("journal"), consensus.boot(), hasher, registry)?;
         inference.inference_logger().set_sink(Arc::clone(&journal) as _);
         let upkeep = Arc::new(Upkeep::default());
@@ -243,6 +242,8 @@ impl InferenceLog {
         tasks.supervise("new backgrounds", move || Arc::clone(&sampler).run_sampler());
         let following = Arc::clone(&record);
         tasks.supervise("captures", move || follow_captures(Arc::clone(&following)));
+        let keyed = record.consensus.clone();
+        tasks.supervise("hash key", move || add_key_after_upgrade(keyed.clone()));
         let writing = Arc::clone(&record);
         tasks.supervise("record", move || Arc::clone(&writing).run_writer());
         let tidying = Arc::clone(&record);
@@ -300,9 +301,7 @@ async fn follow_captures(record: Arc<InferenceLogInner>) {
     loop {
         let state = Arc::clone(&applied.borrow_and_update().state);
         // A node that has just joined a restored cluster learns the key together with the rules.
-        if let Some(hasher) = Hasher::new(&hash_key(consensus)) {
-            journal.set_hasher(hasher);
-        }
+        journal.set_hasher(Hasher::new(&hash_keys(consensus)));
         let rules = captures(&state)
             .filter_map(|(model, capture)| Some((state.models.get(&model)?.id, Arc::new(capture.rules()))));
         inference.inference_logger().set_rules(rules.collect::<HashMap<_, _>>());
@@ -311,18 +310,13 @@ async fn follow_captures(record: Arc<InferenceLogInner>) {
             let id = |state: &State, name: &str| state.models.get(name).map(|model| model.id);
             let mut changed = applied.state.models.changed_since(&state.models);
             !applied.state.resources.is_same(&state.resources)
+                || applied.state.cluster.hash_key != state.cluster.hash_key
                 || changed.any(|name| id(&applied.state, name.as_str()) != id(&state, name.as_str()))
         };
         if applied.wait_for(has_changed).await.is_err() {
             return;
         }
     }
-}
-
-/// The key of the hashes in the inference log. It stays the same across a backup and a restore.
-pub fn hash_key(consensus: &Consensus) -> Vec<u8> {
-    // The id at the start of the Raft log is that of the original cluster.
-    consensus.cluster_id_at(LogIndex::default()).uuid().as_bytes().to_vec()
 }
 
 /// The name and the logging settings of each logged model.

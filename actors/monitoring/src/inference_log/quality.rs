@@ -12,9 +12,10 @@ use starling_engine::PythonSettings;
 use starling_statistics::quality::{QualityQuery, QualityReport};
 use tokio::sync::Semaphore;
 
+use super::hashing::{HashKeys, hash_keys};
 use super::losses::micros;
 use super::names;
-use super::node_log::{InferenceLog, InferenceLogError, captures, hash_key, work};
+use super::node_log::{InferenceLog, InferenceLogError, captures, work};
 use super::table_choice::TableChoice;
 use super::worker_protocol::{LogWork, SHADOWS};
 
@@ -78,8 +79,7 @@ pub struct QualityWork {
     /// Paths of the tables with the model's predictions, and with the predictions of shadows.
     pub predictions: Vec<String>,
     pub shadows: Vec<String>,
-    /// The key that logged values were hashed with.
-    pub hash_key: Vec<u8>,
+    pub hash_keys: HashKeys,
     /// The fields that the inference log stores as hashes.
     pub hashed: Vec<String>,
     /// The fields that the inference log omits.
@@ -124,13 +124,13 @@ impl InferenceLog {
         let period = request.query.from_us..request.query.until_us.saturating_add(labelled_within);
         let loss_note = log.note_on_losses(&[&request.model], &period);
 
-        let hash_key = hash_key(&log.consensus);
+        let hash_keys = hash_keys(&log.consensus);
         let file = tempfile::NamedTempFile::new()?;
         let task = QualityWork {
             request,
             predictions,
             shadows,
-            hash_key,
+            hash_keys,
             hashed,
             dropped,
             out: file.path().to_owned(),

@@ -15,6 +15,7 @@ use starling_engine::process::thread_priority::Priority;
 use starling_proto::admin::AnswerFormat;
 
 use super::drift::logged_outputs::LoggedOutputs;
+use super::hashing::HashKeys;
 use super::quality::QualityWork;
 use super::replay::{ReplayCounts, ReplayProblem, ReplayWork};
 
@@ -201,8 +202,7 @@ pub struct OutcomeRetention {
 pub struct RowFilter {
     /// Condition in SQL.
     pub condition: String,
-    /// Key that values were hashed with.
-    pub hash_key: Vec<u8>,
+    pub hash_keys: HashKeys,
 }
 
 /// Decisions that are to be erased, on one node or on several.
@@ -217,6 +217,10 @@ pub struct MatchedDecisions {
     pub requests: BTreeMap<String, MatchedRequest>,
     /// The columns and values that alone make the condition true.
     pub ids: Vec<(String, Vec<String>)>,
+    /// The rows that cannot be searched, because a compared column has hashes of a lost key: their number, and the
+    /// first and the last time. A row counts once for each of its copies.
+    #[serde(default)]
+    pub with_lost_key: Vec<(u64, i64, i64)>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -240,6 +244,7 @@ impl MatchedDecisions {
     /// Adds the result of another node or file.
     pub fn add(&mut self, other: Self) {
         self.requests.extend(other.requests);
+        self.with_lost_key.extend(other.with_lost_key);
         // `ids` is derived from the condition, so one result's list is enough.
         if self.ids.is_empty() {
             self.ids = other.ids;

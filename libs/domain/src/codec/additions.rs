@@ -22,8 +22,8 @@ use crate::rollouts::quality::{QualityVerdict, VerdictReason};
 use crate::rollouts::spec::{Description, Guardrail, Micro, Millis, MissingReward, Strategy};
 use crate::rollouts::{Measure, RewardCell, RewardTotals, RolloutSpec};
 use crate::{
-    FeatureLevel, LogIndex, LogTime, Model, ModelName, Ordinal, PartsPerMillion, Phase, Resource, Rollout,
-    RolloutName, Rollouts, Route, State, Version,
+    Cluster, FeatureLevel, LogIndex, LogTime, Model, ModelName, Ordinal, PartsPerMillion, Phase, Resource,
+    Rollout, RolloutName, Rollouts, Route, State, Version,
 };
 
 /// Highest feature level that this binary can read and apply. Level 15 adds no command: it keeps out nodes
@@ -34,7 +34,7 @@ pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(21);
 /// about the cluster and its members are proposed. `decide` ignores it, because it also replays older logs.
 pub const FEATURE_LEVEL_MIN: FeatureLevel = FeatureLevel::new(20);
 /// The newest schema version of the state.
-pub(super) const STATE_NEWEST: u16 = 27;
+pub(super) const STATE_NEWEST: u16 = 28;
 
 /// For each measurement that caused a step: the limit with which it was compared, and the probability that
 /// such a verdict is wrong.
@@ -218,6 +218,7 @@ impl Extended for StepHeader {
     }
 }
 
+stored_without!(Cluster { id, feature_level, log_time, wall_time } hash_key: None);
 stored_without!(QualityVerdict { gate, outcome, labels, advantage, lower, upper } reason: None);
 
 impl Extended for QualityVerdict {
@@ -315,6 +316,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (25, !json_outputs.is_empty(), freeze(&json_outputs)),
         (26, !column_orders.is_empty(), freeze(&column_orders)),
         (27, !input_forms.is_empty(), freeze(&input_forms)),
+        (28, state.cluster.hash_key.is_some(), freeze(&state.cluster.hash_key)),
     ]
 }
 
@@ -509,6 +511,9 @@ fn add_parts_since_15(state: &mut State, reader: &mut PartReader<'_>) -> Result<
         for (model, ordinal, forms) in reader.next_of_state::<Vec<(ModelName, Ordinal, InputForms)>>()? {
             state.models.set_input_forms(&model, ordinal, &forms);
         }
+    }
+    if reader.version >= 28 {
+        state.cluster.hash_key = reader.next_of_state()?;
     }
     Ok(())
 }

@@ -34,6 +34,7 @@ numbered! {
         0x0101 Found { cluster_id },
         0x0102 RaiseFeatureLevel { level },
         0x0103 Checkpoint {},
+        0x0104 SetHashKey { key },
     }
 }
 

@@ -33,6 +33,7 @@ numbered! {
         0x8101 ClusterFounded { cluster_id },
         0x8102 FeatureLevelRaised { level },
         0x8103 CheckpointTaken {},
+        0x8104 HashKeySet { key },
     }
 }
 

@@ -565,6 +565,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(crate::json_outputs::commands())
         .chain(crate::column_orders::commands())
         .chain(crate::input_forms::commands())
+        .chain(crate::hash_keys::commands())
         .chain(crate::classes::commands())
         .chain(handovers::commands())
         .chain(standings::commands())
@@ -589,6 +590,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(crate::json_outputs::events())
         .chain(crate::column_orders::events())
         .chain(crate::input_forms::events())
+        .chain(crate::hash_keys::events())
         .chain(crate::classes::events())
         .chain(handovers::events())
         .chain(standings::events())
@@ -631,6 +633,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v25", crate::json_outputs::full_state()),
         ("state-0601-v26", crate::column_orders::full_state()),
         ("state-0601-v27", crate::input_forms::full_state()),
+        ("state-0601-v28", crate::hash_keys::full_state()),
     ]
 }
 

@@ -17,6 +17,7 @@ mod golden_fences;
 mod golden_resources;
 mod golden_rollouts;
 mod handovers;
+mod hash_keys;
 mod idle_times;
 mod input_forms;
 mod json_outputs;

@@ -195,7 +195,7 @@ mod tests {
         assert_eq!(all.inputs[0].shape, [3, 1]);
         assert_eq!(all.inputs[0].raw[..8], [41.0_f32.to_le_bytes(), 7.5_f32.to_le_bytes()].concat());
 
-        let condition = RowCondition::parse("inputs.job = 'c-17'", |_| String::new()).unwrap();
+        let condition = RowCondition::parse("inputs.job = 'c-17'", |_| Vec::new()).unwrap();
         let left = take(&file, Some(&condition), &inputs).await.unwrap();
         assert_eq!(left.decisions, ["A", "B"]);
         // The remaining rows can be read again.

@@ -22,10 +22,11 @@ use crate::sink::delta::storable;
 const KEY: &str = "key";
 const PARAMETERS: &str = "parameters";
 /// Matches a hash, or a list that contains one: 16 bytes in URL-safe Base64, whose last character carries 2
-/// bits.
-const HASHED: &str = "(^| )[A-Za-z0-9_-]{21}[AQgw]( |$)";
+/// bits. The mark of its key may come first.
+const HASHED: &str = "(^| )(k[0-9a-f]{6}[.])?[A-Za-z0-9_-]{21}[AQgw]( |$)";
+const MARKED: &str = "(^| )k[0-9a-f]{6}[.][A-Za-z0-9_-]{21}[AQgw]( |$)";
 
-type Hash = dyn Fn(&[u8]) -> String + Send + Sync;
+type Hash = dyn Fn(&[u8]) -> Vec<String> + Send + Sync;
 
 pub struct RowCondition {
     expr: Expr,
@@ -41,6 +42,8 @@ pub(super) struct TableCondition {
     /// Text columns that the condition compares other than by `=` and IN, each with the SQL that finds hashes
     /// in them.
     pub hashes: Vec<(String, String)>,
+    /// For each text column that is compared by `=` or IN, the SQL that finds hashes of an unknown key.
+    pub lost_keys: Vec<String>,
     /// The parts of `sql` that test only request parameters, and therefore apply to all rows of a request.
     pub request_conditions: BTreeSet<String>,
 }
@@ -59,10 +62,10 @@ pub(crate) fn parse_expression(sql: &str) -> Result<Expr, RowsError> {
 }
 
 impl RowCondition {
-    /// Parses the SQL. `hash` must be the function that hashed the recorded values.
+    /// Parses the SQL. `hash` returns the hashes of a value under all known keys.
     pub fn parse(
         sql: &str,
-        hash: impl Fn(&[u8]) -> String + Send + Sync + 'static,
+        hash: impl Fn(&[u8]) -> Vec<String> + Send + Sync + 'static,
     ) -> Result<Self, RowsError> {
         let invalid = |reason: String| {
             RowsError::Refused(format!(
@@ -151,6 +154,15 @@ impl RowCondition {
                 if columns.is_empty() {
                     predicate.missing.insert(dotted_name(path));
                 }
+
+                let hashes = (self.hash)(b"");
+                let marks = hashes.iter().filter_map(|hash| Some(hash.split_once('.')?.0));
+                predicate.lost_keys.extend(columns.iter().filter_map(Column::texts).map(|texts| {
+                    let is_marked = format!("regexp_like({texts}, '{MARKED}')");
+                    marks
+                        .clone()
+                        .fold(is_marked, |sql, mark| format!("{sql} AND strpos({texts}, '{mark}.') = 0"))
+                }));
 
                 let column_condition = |Column { sql, field, preferred_columns }: &Column<'_>| {
                     let equal = equal(sql, &storable(field.data_type()), &values, &*self.hash)?;
@@ -293,6 +305,19 @@ struct Column<'a> {
     preferred_columns: Vec<String>,
 }
 
+impl Column<'_> {
+    /// SQL for the strings of the column, those of a list joined by spaces. `None` for other types.
+    fn texts(&self) -> Option<String> {
+        let mut kind = storable(self.field.data_type());
+        let is_list = matches!(kind, DataType::List(_));
+        while let DataType::List(element) = &kind {
+            kind = element.data_type().clone();
+        }
+        let sql = if is_list { format!("array_to_string({}, ' ')", self.sql) } else { self.sql.clone() };
+        (kind == DataType::Utf8).then_some(sql)
+    }
+}
+
 /// The columns that hold this value, one for each of its types and spellings.
 fn columns<'a>(table: &'a Schema, path: &[Ident]) -> Vec<Column<'a>> {
     match path {
@@ -393,7 +418,7 @@ impl Literal {
         };
         match kind {
             DataType::Utf8 => {
-                let hashes = self.number_spellings().into_iter().map(|form| hash(form.as_bytes()));
+                let hashes = self.number_spellings().into_iter().flat_map(|form| hash(form.as_bytes()));
                 self.texts().into_iter().chain(hashes).map(text).collect()
             }
             DataType::Binary => self.texts().into_iter().map(bytes).collect(),
@@ -481,18 +506,8 @@ impl FallbackTranslator<'_> {
                 &format!("has values of several {kinds} ({})", all.join(", ")),
             ));
         }
-        for Column { sql, field, .. } in columns {
-            let mut kind = storable(field.data_type());
-            let mut texts = sql;
-            if matches!(kind, DataType::List(_)) {
-                texts = format!("array_to_string({texts}, ' ')");
-            }
-            while let DataType::List(element) = &kind {
-                kind = element.data_type().clone();
-            }
-            if kind == DataType::Utf8 {
-                self.predicate.hashes.push((dotted_name(path), format!("regexp_like({texts}, '{HASHED}')")));
-            }
+        for texts in columns.iter().filter_map(Column::texts) {
+            self.predicate.hashes.push((dotted_name(path), format!("regexp_like({texts}, '{HASHED}')")));
         }
         Ok(())
     }
@@ -572,7 +587,7 @@ mod tests {
     }
 
     fn predicate(condition: &str) -> Result<TableCondition, String> {
-        let hash = |text: &[u8]| format!("#{}", String::from_utf8_lossy(text));
+        let hash = |text: &[u8]| vec![format!("#{}", String::from_utf8_lossy(text))];
         let condition = RowCondition::parse(condition, hash).map_err(|error| error.to_string())?;
         condition.for_table(&table()).map_err(|error| error.to_string())
     }
@@ -607,7 +622,7 @@ mod tests {
             let kept = DataType::Struct([Field::new(&name, DataType::Utf8, true)].into_iter().collect());
             let table = Schema::new(vec![Field::new("kept", kept, true)]);
             let predicate = |sql: String| {
-                RowCondition::parse(&sql, |_| "#".to_owned()).unwrap().for_table(&table).unwrap()
+                RowCondition::parse(&sql, |_| vec!["#".to_owned()]).unwrap().for_table(&table).unwrap()
             };
             assert_eq!(
                 predicate(format!("kept.{name} = 'A'")).sql,

@@ -47,7 +47,7 @@ mod tests {
     }
 
     fn condition(sql: &str) -> RowCondition {
-        RowCondition::parse(sql, |text| format!("{:A<22}", String::from_utf8_lossy(text))).unwrap()
+        RowCondition::parse(sql, |text| vec![format!("{:A<22}", String::from_utf8_lossy(text))]).unwrap()
     }
 
     async fn query_text(folder: &Path, sql: &str) -> String {

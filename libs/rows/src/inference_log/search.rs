@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use datafusion::arrow::array::{Array, AsArray, BooleanArray, RecordBatch};
 use datafusion::arrow::compute::{cast, concat, prep_null_mask_filter};
 use datafusion::arrow::datatypes::{DataType, Int64Type, Schema};
+use datafusion::functions_aggregate::expr_fn::{count, max, min};
 use datafusion::logical_expr::ident;
 use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
 use futures::StreamExt;
@@ -25,6 +26,9 @@ pub struct SearchResult {
     pub missing: BTreeSet<String>,
     /// The requests with at least one matching row, by decision.
     pub requests: BTreeMap<String, FoundRequest>,
+    /// For each table in which a compared column has hashes of an unknown key: the number of those rows, and the first
+    /// and the last time.
+    pub with_lost_key: Vec<(u64, i64, i64)>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -161,6 +165,22 @@ impl SearchResult {
         let is_missing_everywhere = |column: &String| !self.is_recorded || self.missing.contains(column);
         self.missing = predicate.missing.into_iter().filter(is_missing_everywhere).collect();
         self.is_recorded = true;
+
+        if !predicate.lost_keys.is_empty() {
+            let lost = rows.clone().filter(parse_condition(rows, &predicate.lost_keys.join(" OR "))?)?;
+            let time = || ident("time");
+            for batch in
+                lost.aggregate(vec![], vec![count(time()), min(time()), max(time())])?.collect().await?
+            {
+                let value = |column| {
+                    cast(batch.column(column), &DataType::Int64)
+                        .map(|it| it.as_primitive::<Int64Type>().value(0))
+                };
+                if value(0)? > 0 {
+                    self.with_lost_key.push((value(0)?.unsigned_abs(), value(1)?, value(2)?));
+                }
+            }
+        }
 
         let predicate = parse_condition(rows, &predicate.sql)?;
         let columns = ["decision", "request_id", "time", "row"].map(ident).into_iter();

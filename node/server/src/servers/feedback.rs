@@ -70,7 +70,7 @@ pub(super) async fn record(
             items,
             &running.consensus.applied().state,
             running.inference.inference_logger(),
-            running.inference_log.hasher().as_ref(),
+            &running.inference_log.hasher(),
             is_allowed,
         )
     };

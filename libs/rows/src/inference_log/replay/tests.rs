@@ -171,7 +171,7 @@ async fn a_request_is_replayed_completely_or_not_at_all() {
     let twice = of("twice", "x", [1.0, 2.0, 4.0]);
     append(&table, 1, Vec::from_iter(requests.map(|(id, name, values)| of(id, name, values)))).await;
     append(&table, 2, vec![twice.clone(), twice]).await;
-    let condition = RowCondition::parse("inputs.x = 7", |_| String::new()).unwrap();
+    let condition = RowCondition::parse("inputs.x = 7", |_| Vec::new()).unwrap();
     assert_eq!(table.forget(&condition, Writers::ThisNode).await.unwrap(), 1);
 
     let (found, skipped) = replayed(&folder, "\"row\" = 2", 100).await;

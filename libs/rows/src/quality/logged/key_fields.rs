@@ -69,7 +69,9 @@ impl KeyField {
         self.by_hash.get_or_init(|| {
             let mut by_hash = FastMap::default();
             let mut add = |text: &[u8], key: JoinKey<'_>| {
-                by_hash.insert(JoinKey::Text(hash(text).as_bytes()).fingerprint(), self.fingerprint(key));
+                for hash in hash(text) {
+                    by_hash.insert(JoinKey::Text(hash.as_bytes()).fingerprint(), self.fingerprint(key));
+                }
             };
             for keys in &self.batches {
                 // These keys were read before, so they cause no error.

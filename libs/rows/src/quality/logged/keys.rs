@@ -65,8 +65,9 @@ pub(super) fn fingerprints(
     Ok(keys)
 }
 
-/// Whether the text has the form of a logged hash: 16 bytes in URL-safe Base64.
+/// Whether the text has the form of a logged hash: 16 bytes in URL-safe Base64, perhaps after the mark of its key.
 pub(super) fn is_hash(text: &[u8]) -> bool {
+    let text = if let [b'k', _, _, _, _, _, _, b'.', hash @ ..] = text { hash } else { text };
     let is_base64 = |letter: &u8| letter.is_ascii_alphanumeric() || matches!(letter, b'-' | b'_');
     // The last character holds only two bits, so it is one of four letters.
     text.len() == 22 && b"AQgw".contains(&text[21]) && text.iter().all(is_base64)

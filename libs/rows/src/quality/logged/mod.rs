@@ -63,7 +63,7 @@ const SEGMENTS_MAX: usize = 8;
 const NO_LABELS: &str = "no prediction has a label";
 
 /// The function with which the inference log hashes values.
-pub type HashFunction = Box<dyn Fn(&[u8]) -> String + Send + Sync>;
+pub type HashFunction = Box<dyn Fn(&[u8]) -> Vec<String> + Send + Sync>;
 
 /// Recognises outputs by their names.
 #[derive(Debug, Clone, Copy)]

@@ -16,6 +16,7 @@ use starling_jobs::Job;
 use starling_monitoring::alerts::readings::EvaluationContext;
 use starling_monitoring::alerts::{self, Alert, CurrentValues, Silence};
 use starling_monitoring::inference_log::drift::drift_words::displayed_document;
+use starling_monitoring::inference_log::{Capture, ensure_key};
 use starling_monitoring::quality::Quality;
 use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::test_alert_response::Reading;
@@ -294,6 +295,10 @@ async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> R
 
     if kind == Job::NAME {
         remotes::check_stream(&running.consensus.applied().state, &text)?;
+    }
+    // The key comes first, so that no row is hashed without it.
+    if kind == Capture::NAME && !request.dry_run {
+        ensure_key(&running.consensus, caller.timeout).await.map_err(|error| propose_status(&error))?;
     }
     let _team_guard = team_conflicts::check_put(node, &caller, &key, &text).await?;
     lookups::check_put(running, &key, &text, request.dry_run, caller.timeout / 2).await?;

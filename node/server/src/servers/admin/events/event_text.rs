@@ -123,6 +123,9 @@ fn describe_cluster(event: &ClusterEvent) -> String {
         ClusterEvent::ClusterFounded { .. } => "the cluster was founded".to_owned(),
         ClusterEvent::FeatureLevelRaised { level } => format!("feature level {level} is in force"),
         ClusterEvent::CheckpointTaken {} => "every node noted the digest of its state".to_owned(),
+        ClusterEvent::HashKeySet { .. } => {
+            "the secret key for hashes in the inference log was created".to_owned()
+        }
     }
 }
 
