@@ -28,7 +28,8 @@ async fn blue_is_freed_everywhere_when_its_time_is_over_and_undo_brings_it_back_
     let load = Load::start(&cluster.targets(), digits::read(&site.models)?, LOAD, "blue to green");
 
     let plan = "{ blueGreen: { steps: [50, 100], every: 1s, keepBlueWarm: 3s } }";
-    let manifest = manifest(&cluster, "swap", &format!("to: v2, strategy: {plan}, interval: 200ms"))?;
+    let manifest =
+        manifest(&cluster, "swap", &format!("to: v2, strategy: {plan}, gates: [], interval: 200ms"))?;
     apply(&mut cluster, &manifest).await?;
     wait_until_finished(&mut cluster, "swap", Duration::from_secs(60)).await?;
     wait::until("blue to be freed on every node", SETTLE_LIMIT, || async {

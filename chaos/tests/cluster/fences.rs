@@ -34,6 +34,7 @@ spec:
   from: v1
   to: v2
   strategy: { canary: { steps: [{ weight: 30%, pause: 0s }, { weight: 100%, pause: 0s }] } }
+  gates: []
   fence: true
   interval: 200ms
 ";

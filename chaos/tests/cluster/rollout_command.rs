@@ -38,6 +38,18 @@ impl Scene {
         Ok(path)
     }
 
+    /// Writes a `Model` that routes all traffic to the first version.
+    fn model_manifest(&self) -> Result<PathBuf> {
+        let file = self.cluster.site().digits_v1();
+        let model = format!(
+            "apiVersion: starling/v1\nkind: Model\nmetadata: {{ name: digits }}\nspec:\n  versions: {{ v1: {{ artifact: {} }} }}\n  route: {{ v1: 100% }}\n",
+            text(&file)
+        );
+        let path = self.folder.path().join("model.yaml");
+        std::fs::write(&path, model)?;
+        Ok(path)
+    }
+
     /// Moderate traffic, until it is stopped.
     fn load(&self) -> Result<Load> {
         let config =
@@ -79,7 +91,7 @@ fn text(path: &Path) -> &str {
 async fn a_canary_is_steered_by_hand_from_its_start_to_its_undoing() -> Result<()> {
     let mut scene = Scene::set().await?;
     let steps = "[{ weight: 10%, pause: untilApproved }, { weight: 100%, pause: 1h }]";
-    let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, interval: 200ms");
+    let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, gates: [], interval: 200ms");
     let manifest = scene.manifest("byhand", &spec)?;
     let apply = ["apply", "-f", text(&manifest)];
 
@@ -176,7 +188,7 @@ async fn a_canary_is_steered_by_hand_from_its_start_to_its_undoing() -> Result<(
 async fn a_canary_without_gates_goes_to_its_end_by_itself_once_it_has_traffic() -> Result<()> {
     let mut scene = Scene::set().await?;
     let steps = "[{ weight: 50%, pause: 1s }, { weight: 100%, pause: 1s }]";
-    let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, interval: 200ms");
+    let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, gates: [], interval: 200ms");
     let manifest = scene.manifest("alone", &spec)?;
     scene.expect_output(&["rollout", "start", "-f", text(&manifest)], 0, "rollout alone: started").await?;
     let unanswered = "waits for 0 of 1 requests answered by the candidate";
@@ -194,7 +206,7 @@ async fn a_canary_without_gates_goes_to_its_end_by_itself_once_it_has_traffic() 
 async fn a_rollout_that_is_polled_constantly_advances_and_responds() -> Result<()> {
     let mut scene = Scene::set().await?;
     let steps = "[{ weight: 30%, pause: 2s }, { weight: 60%, pause: 2s }, { weight: 100%, pause: 2s }]";
-    let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, interval: 100ms");
+    let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, gates: [], interval: 100ms");
     let manifest = scene.manifest("asked", &spec)?;
     scene.expect_output(&["rollout", "start", "-f", text(&manifest)], 0, "rollout asked: started").await?;
     let load = scene.load()?;
@@ -224,7 +236,7 @@ async fn a_rollout_that_is_polled_constantly_advances_and_responds() -> Result<(
 #[tokio::test]
 async fn arms_of_a_bandit_are_set_and_its_winner_is_named() -> Result<()> {
     let mut scene = Scene::set().await?;
-    let spec = "strategy: { bandit: { arms: { v1: 50%, v2: 50% }, policy: { thompson: {} } } }";
+    let spec = "strategy: { bandit: { arms: { v1: 50%, v2: 50% }, policy: { thompson: {} } } }, gates: []";
     let manifest = scene.manifest("arms", spec)?;
     scene.expect_output(&["apply", "-f", text(&manifest)], 0, "rollout arms: started").await?;
     let set = ["rollout", "arms", "set", "arms", "v1=80%", "v2=20%"];
@@ -313,7 +325,7 @@ async fn plans_that_cannot_be_carried_out_are_refused_with_the_fields_path() -> 
             "spec.strategy.bandit.floor: is 60% and must be from 0% to 50%",
         ),
         (
-            "retryOnStable: true, strategy: { bandit: { arms: { v1: 50%, v2: 50% } } }",
+            "retryOnStable: true, gates: [], strategy: { bandit: { arms: { v1: 50%, v2: 50% } } }",
             5,
             "spec.retryOnStable: if an arm fails, the stable version serves the request",
         ),
@@ -333,14 +345,9 @@ async fn plans_that_cannot_be_carried_out_are_refused_with_the_fields_path() -> 
 #[tokio::test]
 async fn a_folder_with_a_model_and_its_rollout_can_be_applied_again_and_again() -> Result<()> {
     let mut scene = Scene::set().await?;
-    let file = scene.cluster.site().digits_v1();
-    let model = format!(
-        "apiVersion: starling/v1\nkind: Model\nmetadata: {{ name: digits }}\nspec:\n  versions: {{ v1: {{ artifact: {} }} }}\n  route: {{ v1: 100% }}\n",
-        text(&file)
-    );
-    std::fs::write(scene.folder.path().join("model.yaml"), model)?;
+    let model = scene.model_manifest()?;
     let steps = "[{ weight: 50%, pause: untilApproved }, { weight: 100%, pause: 1h }]";
-    let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, interval: 200ms");
+    let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, gates: [], interval: 200ms");
     scene.manifest("onwards", &spec)?;
     let folder = scene.folder.path().to_owned();
     let apply = ["apply", "-f", text(&folder)];
@@ -348,7 +355,6 @@ async fn a_folder_with_a_model_and_its_rollout_can_be_applied_again_and_again() 
     let left = "model digits: the traffic split is left as it is, because rollout onwards started from it and has changed it";
     scene.expect_output(&apply, 0, left).await?;
     let owned = "the weights of model 'digits' belong to rollout 'onwards' until it is over";
-    let model = folder.join("model.yaml");
     scene.expect_output(&["apply", "-f", text(&model)], 0, "the traffic split is left as it is").await?;
     let unchanged = std::fs::read_to_string(&model)?;
     std::fs::write(&model, unchanged.replace("{ v1: 100% }", "{ v2: 100% }"))?;
@@ -360,6 +366,36 @@ async fn a_folder_with_a_model_and_its_rollout_can_be_applied_again_and_again() 
     scene.expect_output(&["rollout", "promote", "onwards"], 0, "rollout onwards has finished").await?;
     scene.expect_output(&apply, 0, left).await?;
     scene.expect_output(&["route", "show", "digits"], 0, "weights v2=100%").await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_manifest_changes_nothing_if_its_run_only_lacks_the_default_gates() -> Result<()> {
+    let mut scene = Scene::set().await?;
+    let steps = "[{ weight: 50%, pause: untilApproved }, { weight: 100%, pause: 1h }]";
+    let spec = format!("to: v2, strategy: {{ canary: {{ steps: {steps} }} }}, interval: 200ms");
+    // Releases without default gates stored the same plan for a manifest without `gates`.
+    let manifest = scene.manifest("earlier", &format!("{spec}, gates: []"))?;
+    let apply = ["apply", "-f", text(&manifest)];
+    scene.expect_output(&apply, 0, "rollout earlier: started").await?;
+
+    scene.manifest("earlier", &spec)?;
+    scene.expect_output(&apply, 0, "rollout earlier: nothing changed, it is under way").await?;
+    scene.expect_output(&["rollout", "promote", "earlier", "--full"], 0, "went on to stage 2").await?;
+    scene.expect_output(&["rollout", "promote", "earlier"], 0, "rollout earlier has finished").await?;
+    let finished = "rollout earlier: nothing changed, it has finished (promoted)";
+    scene.expect_output(&apply, 0, finished).await?;
+
+    // The cluster has never seen this `Model`, so only the rollout next to it keeps v1 from getting the traffic back.
+    scene.model_manifest()?;
+    let folder = scene.folder.path().to_owned();
+    let output = scene.expect_output(&["apply", "-f", text(&folder)], 0, finished).await?;
+    assert!(output.contains("the traffic split is left as it is, because rollout earlier"), "{output}");
+    scene.expect_output(&["route", "show", "digits"], 0, "weights v2=100%").await?;
+
+    // Any other gate makes it another plan.
+    scene.manifest("earlier", &format!("{spec}, gates: [{{ errorRate: {{ max: 3% }} }}]"))?;
+    scene.expect_output(&apply, 5, "earlier").await?;
     Ok(())
 }
 

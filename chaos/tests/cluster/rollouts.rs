@@ -232,7 +232,7 @@ async fn a_candidate_that_kills_the_node_it_runs_on_is_rolled_back_and_nobody_no
     let load = load_of(&cluster, &Targets::new(others.collect()))?;
     wait_for_responses(&load, 100).await?;
     let steps = "{ weight: 20%, pause: 60s }, { weight: 100%, pause: 60s }";
-    let manifest = canary(&cluster, "crashing", steps, "  retryOnStable: true\n")?;
+    let manifest = canary(&cluster, "crashing", steps, "  retryOnStable: true\n  gates: []\n")?;
     apply(&mut cluster, &manifest).await?;
     let status = cluster.node(victim).ended(SETTLE_LIMIT).await?;
     assert!(!status.success(), "the candidate has ended it");
@@ -265,7 +265,7 @@ async fn needing_an_operator(folder: &Path) -> Result<TestCluster> {
     cluster.node(node).ready(START_LIMIT).await?;
     cluster.serve_digits("v2", &cluster.site().digits_v2()).await?;
     cluster.add_version(MODEL, "crashing", &cluster.site().digits("crashing"), 1).await?;
-    let manifest = canary(&cluster, "crashing", "{ weight: 100%, pause: 1h }", "")?;
+    let manifest = canary(&cluster, "crashing", "{ weight: 100%, pause: 1h }", "  gates: []\n")?;
     apply(&mut cluster, &manifest).await?;
     Ok(cluster)
 }

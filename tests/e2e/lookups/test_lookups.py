@@ -94,6 +94,7 @@ def model(name, inputs, versions=None, **spec):
 def canary(name, pause, **spec):
     """A rollout that gives `v2` half of the traffic, and after the pause all of it."""
     steps = [{"weight": "50%", "pause": pause}, {"weight": "100%", "pause": "0s"}]
+    spec.setdefault("gates", [])
     return manifest(
         "Rollout", name, model=name, to="v2", strategy={"canary": {"steps": steps}}, interval="200ms", **spec
     )

@@ -61,7 +61,7 @@ class NeedsAttention(unittest.TestCase):
         self.apply("Alert", "stuck", {"when": {"signal": "rolloutHeld"}})
         steps = [{"weight": "50%", "pause": "untilApproved"}, {"weight": "100%", "pause": "1h"}]
         spec = {"model": "eta", "to": "v2", "interval": "200ms", "strategy": {"canary": {"steps": steps}}}
-        self.apply("Rollout", "to-v2", spec | {"notify": ["pager", "chat"]})
+        self.apply("Rollout", "to-v2", spec | {"gates": [], "notify": ["pager", "chat"]})
 
         [(_, notification)] = eventually("the webhook is notified", lambda: self.receiver.of("/"))
         self.assertEqual(notification["event"], "approval needed")

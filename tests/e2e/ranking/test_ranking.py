@@ -235,7 +235,8 @@ class Ranking(unittest.TestCase):
 
         metric = {"conversion": {}, "missing": {"after": "4s", "value": 0}}
         test = {"arms": {"v1": "50%", "v2": "50%"}, "metric": metric, "minRewards": 50, "decide": "manual"}
-        self.node.apply("Rollout", "clicks", {"model": "home", "interval": "1s", "strategy": {"abTest": test}})
+        plan = {"model": "home", "interval": "1s", "strategy": {"abTest": test}, "gates": []}
+        self.node.apply("Rollout", "clicks", plan)
         eventually("the test runs", lambda: self.predict("home")[1]["x-starling-arm"] is not None)
         clicks = {"v1": [], "v2": []}
         for user in range(300):

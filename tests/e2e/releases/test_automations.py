@@ -22,7 +22,7 @@ PLACE = "/api/2.0/mlflow/model-versions/get-download-uri?name=churn&version={}"
 FILES = "/api/2.0/mlflow-artifacts/artifacts/1/models/m-6fceed5aee2b42ce962250be0b15709c/artifacts"
 QUESTION = {"inputs": [{"name": "X", "datatype": "FP32", "shape": [1, 3], "data": [0.1, 0.2, 0.3]}]}
 SECRET = "It's a Secret to Everybody"
-CAREFUL = {"strategy": {"canary": {"steps": [{"weight": "50%"}, {"weight": "100%"}]}}, "interval": "100ms"}
+CAREFUL = {"strategy": {"canary": {"steps": [{"weight": "50%"}, {"weight": "100%"}]}}, "gates": [], "interval": "100ms"}
 # Answer of MLflow if it was started without this name in --allowed-hosts.
 WRONG_HOST = (403, "text/plain", b"Invalid Host header - possible DNS rebinding attack detected")
 

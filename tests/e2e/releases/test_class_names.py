@@ -28,7 +28,7 @@ from sklearn.metrics import recall_score, roc_auc_score
 
 from node import Node, eventually
 
-AT_ONCE = {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "interval": "100ms"}
+AT_ONCE = {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "gates": [], "interval": "100ms"}
 ROWS = pandas.DataFrame({"x": numpy.linspace(-3, 3, 120, dtype="float32")})
 LABELS = {
     "text": ["abuse", "chargeback", "fraud", "ok", "x:Y", "7"],

@@ -28,6 +28,8 @@ from node import BINARY, Node, eventually, listed
 
 LIMIT_SECONDS = 300
 HELD = {"strategy": {"canary": {"steps": [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]}}}
+# Replaces the default error gate, which needs about 200 requests in each stage.
+ANY_ERRORS = {"errorRate": {"max": "100%", "minSamples": 1}}
 
 
 class ReleaseTest(unittest.TestCase):
@@ -187,7 +189,9 @@ class EveryWeek(ReleaseTest):
         super().setUp()
         self.node = self.start()
         self.node.apply(
-            "Template", "quick", {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "interval": "200ms"}
+            "Template",
+            "quick",
+            {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "gates": [], "interval": "200ms"},
         )
         random = numpy.random.default_rng(113)
         self.rows = pandas.DataFrame(random.integers(0, 60, (300, 3)), columns=["age", "calls", "tenure"])
@@ -331,7 +335,7 @@ class QualityGate(ReleaseTest):
         labels = {"from": self.folder / "outcomes.csv", "column": "churned", "by": "customer"}
         node.apply("Model", "m", {"capture": {}, "passThrough": ["customer"], "quality": {"labels": labels}})
         gate = {"quality": {"metric": "auc", "notWorseThan": margin, "minLabels": 600}}
-        node.apply("Template", "careful", {"strategy": strategy, "gates": [gate], "interval": "1s", **more})
+        node.apply("Template", "careful", {"strategy": strategy, "gates": [gate, ANY_ERRORS], "interval": "1s", **more})
 
     def release(self, nodes, file, midway=lambda: None):
         """Requests go to the last node once the rollout has started and `midway` has run."""
@@ -383,7 +387,8 @@ class QualityGate(ReleaseTest):
         self.assertEqual(node.query("select distinct version from m"), [{"version": "v1"}])
         # The difference of two models that know one of two equal causes has a wide interval around 0.
         gate = {"quality": {"metric": "auc", "notWorseThan": 0.0001, "minLabels": 100, "alpha": "0.01%"}}
-        node.apply("Template", "careful", {"strategy": {"shadow": {"for": "1s", "minRequests": 1}}, "gates": [gate]})
+        shadow = {"shadow": {"for": "1s", "minRequests": 1}}
+        node.apply("Template", "careful", {"strategy": shadow, "gates": [gate, ANY_ERRORS]})
         self.assert_ends(self.release([node], self.train("equal.joblib", "b")), 8, "it decides only once")
 
     @pytest.mark.long
@@ -410,7 +415,7 @@ class QualityGate(ReleaseTest):
             return self.folder / name
 
         def start(model, metric, **more):
-            gates = [{"quality": {"metric": metric, "notWorseThan": 0.02, "minLabels": 500}}]
+            gates = [{"quality": {"metric": metric, "notWorseThan": 0.02, "minLabels": 500}}, ANY_ERRORS]
             strategy = {"canary": {"steps": [{"weight": "10%"}, {"weight": "100%"}]}}
             spec = {"model": model, "to": "v2", "strategy": strategy, "gates": gates, "interval": "500ms"}
             node.apply("Rollout", model, spec | {"inconclusiveAfter": "1s"} | more)

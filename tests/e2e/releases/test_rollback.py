@@ -16,7 +16,7 @@ from package_index import Index, uninstall
 
 from node import HANG_SECONDS, Node, eventually
 
-AT_ONCE = {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "interval": "100ms"}
+AT_ONCE = {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "gates": [], "interval": "100ms"}
 REJECTED = 5
 # With their interpreters, two versions of this size fit into the budget, and three do not.
 BALLAST, BUDGET = 'ballast = b"x" * (100 << 20)', "300MiB"

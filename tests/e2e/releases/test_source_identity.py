@@ -19,7 +19,7 @@ from model_server import ARTIFACTS, ModelServer, floats, linear
 
 from node import BINARY, ROOT, Node, eventually
 
-AT_ONCE = {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "interval": "100ms"}
+AT_ONCE = {"strategy": {"canary": {"steps": [{"weight": "100%"}]}}, "gates": [], "interval": "100ms"}
 TEXT_MODEL = ROOT / "tests/models/testdata/texts/vectors"
 RELEASED_DATA = ROOT / "tests/released/automations/4f25d02.tar.xz"
 RELEASED_SOURCES = {
@@ -259,6 +259,8 @@ class Upgrade(unittest.TestCase):
             self.assertEqual((len(runs(node, name)), len(labels(node, name)), prediction(node, name)), (1, 2, 7), name)
         self.assertIn("already holds", node.run("model", "push", "registry", RELEASED_SOURCES["registry"]))
 
+        # The stored template has no `gates`, so its rollouts would wait for the default error gate.
+        apply(node, "Template", "now", AT_ONCE)
         server.files["graph/weights.bin"] = floats(2)
         server.register("registry", {"model.onnx": linear(12)})
         for name in ("graph", "registry"):

@@ -23,6 +23,8 @@ from node import Node, eventually
 pytestmark = pytest.mark.long
 
 NEVER_DECIDES = {"notWorseThan": 0.02, "minLabels": 100_000}
+# Replaces the default error gate, which would roll back the candidates that fail on purpose.
+ANY_ERRORS = {"errorRate": {"max": "100%", "minSamples": 1}}
 FAILS_WHILE_MARKED = """
 import os
 
@@ -61,7 +63,7 @@ def declare(model, v1, v2, quality=None, **spec):
 def start(model, weight, metric, gate=NEVER_DECIDES, **plan):
     steps = [{"weight": weight}] + [{"weight": "100%"}] * (weight != "100%")
     plan |= {"model": model, "to": "v2", "interval": "500ms", "strategy": {"canary": {"steps": steps}}}
-    node.apply("Rollout", model, plan | {"gates": [{"quality": {"metric": metric} | gate}]})
+    node.apply("Rollout", model, plan | {"gates": [{"quality": {"metric": metric} | gate}, ANY_ERRORS]})
     eventually("it has traffic", lambda: "running" in node.run("rollout", "status", model).partition("\n")[0])
 
 

@@ -189,7 +189,7 @@ class Cutover:
         self.declare(node, folder, service.url)
         node.apply("Model", self.model, {"versions": {"v1": {"artifact": folder / "local"}}})
         canary = {"canary": {"steps": [{"weight": weight, "pause": "1h"} for weight in ("50%", "100%")]}}
-        started = node.apply("Rollout", self.model, {"model": self.model, "to": "v1", "strategy": canary})
+        started = node.apply("Rollout", self.model, {"model": self.model, "to": "v1", "strategy": canary, "gates": []})
         warning = started.stdout + started.stderr
         test.assertEqual(len(service.calls), 1)
         if not self.may_differ:

@@ -258,7 +258,7 @@ class Remote(unittest.TestCase):
                 self.node.apply("Model", "fraud", {"shadows": []})
                 steps = [{"weight": "50%", "pause": "1s"}, {"weight": "100%", "pause": "1s"}]
                 plan = {"model": "fraud", "from": "legacy", "to": "v1", "strategy": {"canary": {"steps": steps}}}
-                self.node.apply("Rollout", "away", plan)
+                self.node.apply("Rollout", "away", plan | {"gates": []})
                 self.node.run("rollout", "status", "away", "--wait")
             finally:
                 stop.set()

@@ -166,7 +166,8 @@ class Bodies(unittest.TestCase):
         self.assertEqual(eventually("it is counted", compared)["agreed"], 0)
         self.node.apply("Model", "strict", {"shadows": []})
         canary = {"canary": {"steps": [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]}}
-        self.node.apply("Rollout", "strict", {"model": "strict", "to": "v1", "interval": "200ms", "strategy": canary})
+        plan = {"model": "strict", "to": "v1", "interval": "200ms", "strategy": canary, "gates": []}
+        self.node.apply("Rollout", "strict", plan)
 
         def is_held():
             for _ in range(20):
@@ -192,7 +193,7 @@ class Bodies(unittest.TestCase):
         local = {"artifact": self.folder / "xy.onnx", "outputs": {"p.sum": "score"}}
         self.node.apply("Model", "wrapped", {"versions": {"v1": local}})
         canary = {"from": "legacy", "to": "v1", "strategy": {"canary": {"steps": [{"weight": "100%"}]}}}
-        done = self.node.apply("Rollout", "unwrap", {"model": "wrapped", **canary})
+        done = self.node.apply("Rollout", "unwrap", {"model": "wrapped", "gates": [], **canary})
         self.assertIn("'v1' writes null if the service leaves out a key of `result[].p`\n", done.stderr + done.stdout)
         eventually("it has the traffic", lambda: self.predict("wrapped", body | {"other": 1})[0] == 400)
         self.service.calls.clear()

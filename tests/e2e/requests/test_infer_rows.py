@@ -150,7 +150,9 @@ class InferRows(unittest.TestCase):
         spec = {"versions": versions, "route": {"v1": 100}, "inputs": inputs, "capture": {}, "passThrough": ["id"]}
         self.first.apply("Model", "m", spec | {"placement": {"replicas": 1}})
         steps = [{"weight": "40%", "pause": "1h"}, {"weight": "100%"}]
-        self.first.apply("Rollout", "r", {"model": "m", "to": "v2", "strategy": {"canary": {"steps": steps}}})
+        self.first.apply(
+            "Rollout", "r", {"model": "m", "to": "v2", "strategy": {"canary": {"steps": steps}}, "gates": []}
+        )
         self.second.run("rollout", "status", "r")
 
     def ask(self, node, rows, change=lambda request: None):

@@ -134,7 +134,9 @@ class DifferentInputs(unittest.TestCase):
     def test_a_version_that_respells_an_input_is_released_under_the_old_requests(self):
         create("respelled", {"v1": ["monthly_fee"]})
         self.assertEqual(predict(first, "respelled", {"monthly_fee": 3}), (200, {"score": [3]}))
-        self.assertEqual(apply("Template", "at-once", strategy={"canary": {"steps": [{"weight": 100}]}})[0], 0)
+        self.assertEqual(
+            apply("Template", "at-once", strategy={"canary": {"steps": [{"weight": 100}]}}, gates=[])[0], 0
+        )
 
         def release(name, content):
             (folder / name).write_bytes(content)

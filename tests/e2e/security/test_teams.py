@@ -522,7 +522,7 @@ class Visibility(unittest.TestCase):
             ("Job", "zq-deleted", job | {"to": f"{places}/other/"}),
             ("Env", "zq-model", {"REGION": "zq-region"}),
             ("Quality", "zq-model", {"labels": "feedback", "task": "regression"}),
-            ("Rollout", "zq-rollout", {"model": "zq-model", "to": "v2", "strategy": CANARY}),
+            ("Rollout", "zq-rollout", {"model": "zq-model", "to": "v2", "strategy": CANARY, "gates": []}),
         ]:
             done = apply_as(cls.own, kind, name, spec)
             assert done.returncode == 0, done.stderr

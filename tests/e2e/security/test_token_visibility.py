@@ -78,9 +78,8 @@ class Findings(unittest.TestCase):
         self.assertEqual(node.post("/v1/models/theirs:predict", {"a": 1, "b": 2})[0], 200)
         node.apply("Alert", "theirs-alert", {"when": {"signal": "drift", "above": "20%", "only": "theirs"}})
         steps = [{"weight": "50%", "pause": "untilApproved"}, {"weight": "100%"}]
-        node.apply(
-            "Rollout", "theirs-rollout", {"model": "theirs", "to": "v1", "strategy": {"canary": {"steps": steps}}}
-        )
+        plan = {"model": "theirs", "to": "v1", "strategy": {"canary": {"steps": steps}}, "gates": []}
+        node.apply("Rollout", "theirs-rollout", plan)
         automation = {"when": {"source": f"https://{address}/model.onnx"}, "do": {"push": {"model": "theirs"}}}
         node.apply("Automation", "theirs-automation", automation)
         node.apply("Lookup", "theirs-store", {"redis": {"url": f"redis://{address}", "key": "customer:{id}"}})

@@ -65,6 +65,7 @@ spec:
   to: v9
   description: {json.dumps(MARKUP)}
   strategy: {{ canary: {{ steps: [{{ weight: 25%, pause: untilApproved }}, {{ weight: 100% }}] }} }}
+  gates: []
 """
 
 

@@ -62,6 +62,7 @@ spec:
   model: {NAME}
   to: next
   strategy: {{ canary: {{ steps: [{{ weight: 25%, pause: untilApproved }}, {{ weight: 100% }}] }} }}
+  gates: []
 """
 MANY = f"""
 apiVersion: starling/v1

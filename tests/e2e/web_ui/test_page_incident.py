@@ -81,7 +81,7 @@ class Incident(unittest.TestCase):
     def test_a_rollback_skips_the_steps_of_a_canary_is_confirmed_and_is_not_offered_again(self):
         echo_model("eta", "v1", "v2")
         steps = [{"weight": "25%", "pause": "untilApproved"}, {"weight": "100%"}]
-        start_rollout("eta-v2", model="eta", to="v2", strategy={"canary": {"steps": steps}})
+        start_rollout("eta-v2", model="eta", to="v2", strategy={"canary": {"steps": steps}}, gates=[])
         node.run("rollout", "promote", "eta-v2", "--full")
         eventually("v2 is promoted", lambda: node.infer("eta", ROW) and "promoted" in node.run("rollout", "list"))
         page = self.visit("models/eta")
@@ -195,7 +195,7 @@ class Incident(unittest.TestCase):
         echo_model("ranker", "v1", "v2")
         arms = [{"name": name, "version": name, "weight": "50%"} for name in ("v1", "v2")]
         test = {"arms": arms, "metric": {"conversion": {}}, "minRewards": 20, "maxDuration": "1h"}
-        start_rollout("ranker-ab", model="ranker", strategy={"abTest": test})
+        start_rollout("ranker-ab", model="ranker", strategy={"abTest": test}, gates=[])
         users = iter(range(1_000_000))
 
         def has_a_winner():

@@ -156,9 +156,9 @@ class ServerTest(unittest.TestCase):
         plans = {
             "shadow": {
                 "strategy": {"shadow": {"for": "1s", "minRequests": 20, "comparison": "exact"}},
-                "gates": [{"agreement": {"min": "70%"}}],
+                "gates": [{"agreement": {"min": "70%"}}, {"errorRate": {"max": "100%", "minSamples": 1}}],
             },
-            "canary": {"strategy": {"canary": {"steps": steps}}},
+            "canary": {"strategy": {"canary": {"steps": steps}}, "gates": []},
         }
         answers, stop = [], threading.Event()
 

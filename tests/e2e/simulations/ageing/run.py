@@ -87,7 +87,7 @@ class Years:
         node.apply("Rollout", "permanent", {"model": "bandit", "from": "v1", "strategy": {"bandit": bandit}})
         node.apply("Alert", "errors", {"when": {"signal": "errorRatio", "above": "1%"}})
         steps = [{"weight": "50%", "pause": "100ms"}, {"weight": "100%"}]
-        node.apply("Template", "at-once", {"strategy": {"canary": {"steps": steps}}, "interval": "100ms"})
+        node.apply("Template", "at-once", {"strategy": {"canary": {"steps": steps}}, "gates": [], "interval": "100ms"})
         cluster.run("release", "daily", self.file("first"))
         node.apply("Model", "daily", {"keepVersions": KEEP_VERSIONS})
         self.remember_a_decision()

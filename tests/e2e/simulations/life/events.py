@@ -20,6 +20,7 @@ FILLERS_MAX = 30
 TEMPLATE = {
     "interval": "100ms",
     "strategy": {"canary": {"steps": [{"weight": "50%", "pause": "500ms"}, {"weight": "100%"}]}},
+    "gates": [],
 }
 # The manual lets a kill lose the log rows of the last 10 ms. A busy machine stretches those.
 LOSS_SECONDS = 1
