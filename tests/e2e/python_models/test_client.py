@@ -639,8 +639,9 @@ class Loop(unittest.TestCase):
         served = collections.Counter(v1=1)
 
         def is_promoted():
+            # Both versions are sure of this row. If they differed on it, `similarOutputs` would hold the canary.
             for _ in range(50):
-                served[node.post("/v1/models/loop:predict", {"age": 1, "balance": 2})[1]["x-starling-version"]] += 1
+                served[node.post("/v1/models/loop:predict", {"age": 4, "balance": 2})[1]["x-starling-version"]] += 1
             return cluster.versions("loop").rollout_state["v2"] == "promoted"
 
         eventually("the canary is promoted", is_promoted)

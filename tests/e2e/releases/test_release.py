@@ -79,7 +79,7 @@ class Command(ReleaseTest):
         self.assert_ends(first, 0, "m v1 is ready")
         self.assert_ends(self.release(self.onnx(shape=(-1, 2))), 0, "v1 is this model already")
         second = self.onnx("Neg", (-1, 2))
-        plan = "canary from v1: 10% for 2m, 50% for 2m, 100%\ngates: errorRate <= 2%"
+        plan = "canary from v1: 10% for 2m, 50% for 2m, 100%\ngates: errorRate <= 2%, similarOutputs"
         self.assert_ends(self.release(second, "--dry-run"), 0, plan, "the option columns", "maxBatch 7")
         self.assertEqual(len(self.versions(self.node)), 1)
         self.assert_ends(self.release(second, "--max-queue", "11"), 0, "rollout m-v2 has started")
