@@ -151,7 +151,7 @@ class JobReleases(unittest.TestCase):
         self.template(
             "classes", [{"agreement": {"min": "95%"}}], {"blueGreen": {"validate": validate, "keepBlueWarm": "1s"}}
         )
-        self.release("classes", classes(1399.5), 7, "agrees with v1 on 80%", "2000 replayed rows")
+        self.release("classes", classes(1399.5), 7, "agrees with v1 on 80%", "2000 replayed rows", "class 0 agrees on")
         self.release("classes", classes(1009.5), 0)
 
     @pytest.mark.long
