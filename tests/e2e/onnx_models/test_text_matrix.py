@@ -2,6 +2,7 @@
 libraries, and what the command line says about text models."""
 
 import json
+import re
 import subprocess
 import tarfile
 import tempfile
@@ -11,6 +12,7 @@ from pathlib import Path
 
 import pyarrow.parquet
 import pytest
+from onnx_file import identity
 from text_cells import assert_cells, infer, scored, served, starling_run
 
 from node import BINARY, HANG_SECONDS, ROOT, Node
@@ -22,6 +24,7 @@ ARCHIVES = sorted((ROOT / "tests/models/testdata/text_matrix").glob("*.tar.xz"))
 VECTORS = ROOT / "tests/models/testdata/texts/vectors"
 SCORED = ("truncate-dim", "entailment", "task-pairs", "decoder")
 MIXED = "'v1' and 'v2' are different embedding models"
+REJECTED = 5
 
 
 def setUpModule():
@@ -42,6 +45,12 @@ def messages(*arguments):
     return done.stdout + done.stderr
 
 
+def manifest(kind, name, spec):
+    path = scratch / f"{kind}.json"
+    path.write_text(json.dumps({"apiVersion": "starling/v1", "kind": kind, "metadata": {"name": name}, "spec": spec}))
+    return path
+
+
 class Matrix(unittest.TestCase):
     def test_each_cell_is_equal_or_refused_by_name(self):
         for release in scratch.glob("cells/*"):
@@ -59,29 +68,62 @@ class Matrix(unittest.TestCase):
 
 
 class Commands(unittest.TestCase):
-    def test_each_way_to_split_traffic_between_embedding_models_warns(self):
+    def assert_refused(self, *arguments):
+        done = node.attempt(*arguments)
+        message = " ".join(done.stderr.split())
+        self.assertEqual(done.returncode, REJECTED, done.stdout + message)
+        self.assertIn(MIXED, message)
+        return message
+
+    def test_each_way_to_split_traffic_between_embedding_models_is_refused(self):
         messages("model", "push", "search", VECTORS)
         hint = messages("model", "push", "search", VECTORS, "--pooling", "max")
         self.assertIn(MIXED, hint)
         self.assertNotIn("v1=90", hint)
-        self.assertIn(MIXED, messages("route", "set", "search", "v1=90", "v2=10"))
-        self.assertNotIn(MIXED, messages("route", "set", "search", "v1=100"))
-
-        def manifest(kind, name, spec):
-            path = scratch / f"{kind}.json"
-            path.write_text(
-                json.dumps({"apiVersion": "starling/v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
-            )
-            return path
+        advice = self.assert_refused("route", "set", "search", "v1=90", "v2=10")
 
         model = manifest("Model", "search", {"route": {"v1": "50%", "v2": "50%"}})
+        self.assertIn(MIXED, messages("apply", "-f", model, "--dry-run"))
+        self.assert_refused("apply", "-f", model)
         canary = {"canary": {"steps": [{"weight": "10%", "pause": "1h"}, {"weight": "100%"}]}}
-        rollout = manifest("Rollout", "next", {"model": "search", "to": "v2", "strategy": canary})
-        for path in (model, rollout):
-            self.assertIn(MIXED, messages("apply", "-f", path, "--dry-run"))
-            self.assertIn(MIXED, messages("apply", "-f", path))
-            if path == model:
-                messages("route", "set", "search", "v1=100")
+        for plan in [
+            {"to": "v2", "strategy": canary},
+            {"to": "v2", "strategy": {"blueGreen": {"steps": [50, 100], "every": "1h"}}},
+            {"strategy": {"abTest": {"arms": {"v1": "50%", "v2": "50%"}}}},
+        ]:
+            rollout = manifest("Rollout", "split", {"model": "search", **plan})
+            for flags in ["--dry-run"], []:
+                self.assert_refused("apply", "-f", rollout, *flags)
+
+        for name, strategy in ("copies", {"shadow": {"for": "1h"}}), ("at-once", {"blueGreen": {}}):
+            rollout = manifest("Rollout", name, {"model": "search", "to": "v2", "strategy": strategy})
+            self.assertNotIn(MIXED, messages("apply", "-f", rollout))
+            messages("rollout", "abort", name)
+
+        switch = re.search("`starling (route set search v2=100)`", advice)[1]
+        self.assertNotIn(MIXED, messages(*switch.split()))
+        self.assertIn("--force", advice)
+        self.assertIn(MIXED, messages("route", "set", "search", "v1=90", "v2=10", "--force"))
+        # Both have traffic now, so the weights may change.
+        self.assertIn(MIXED, messages("apply", "-f", model))
+
+    def test_a_release_of_other_vectors_is_refused_before_the_push(self):
+        messages("release", "released", VECTORS)
+        refused = node.attempt("release", "released", VECTORS, "--pooling", "max")
+        self.assertEqual(refused.returncode, REJECTED, refused.stderr)
+        self.assertIn("under another model name", " ".join(refused.stderr.split()))
+        self.assertEqual(len(json.loads(node.run("get", "versions", "released", "-o", "json"))), 1)
+        messages("release", "released-max", VECTORS, "--pooling", "max")
+
+    def test_versions_that_also_predict_may_share_the_traffic(self):
+        for model, outputs, warns in [
+            ("classifier", [("x", "probability_vector", "FP32", [-1, 2])], False),
+            ("scorer", [("x", "embedding", "FP32", [-1, 4]), ("y", "score", "FP32", [-1])], True),
+        ]:
+            for operator in "Identity", "Abs":
+                (scratch / "model.onnx").write_bytes(identity(outputs, operator))
+                messages("model", "push", model, scratch / "model.onnx")
+            self.assertEqual(MIXED in messages("route", "set", model, "v1=90", "v2=10"), warns, model)
 
     def test_each_line_of_a_text_file_is_a_text(self):
         lines = ["where is my parcel?", 'it is late, "late"', "the cafe"]

@@ -16,6 +16,7 @@ from unittest import mock
 
 import pytest
 from model_server import ARTIFACTS, ModelServer, floats, linear
+from onnx_file import identity
 
 from node import BINARY, ROOT, Node, eventually
 
@@ -162,6 +163,19 @@ class Identity(unittest.TestCase):
         eventually("the commit is pushed", lambda: len(labels(self.node, "search")) == 2)
         first, second = json.loads(self.node.run("get", "versions", "search", "-o", "json"))
         self.assertEqual(first["sha256"], second["sha256"])
+
+    @pytest.mark.long
+    def test_an_automation_splits_no_traffic_between_embedding_models(self):
+        tensors = [("x", "embedding", "FP32", [-1, 4])]
+        self.node.serve("vectors", "v1", identity(tensors))
+        self.server.files["vectors/model.onnx"] = identity(tensors, "Neg")
+        steps = [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]
+        apply(self.node, "Template", "halves", {"strategy": {"canary": {"steps": steps}}})
+        action = {"push": {"model": "vectors"}, "rollout": {"template": "halves"}}
+        apply(self.node, "Automation", "vectors", {"when": {"source": "s3://models/vectors/model.onnx"}, "do": action})
+        self.addCleanup(self.node.run, "delete", "automation", "vectors")
+        eventually("the rollout is refused", lambda: "different embedding models" in str(status(self.node, "vectors")))
+        self.assertNotIn("vectors", self.node.run("get", "rollouts"))
 
     @pytest.mark.long
     def test_a_failure_shows_in_status_and_a_correction_runs_again(self):
