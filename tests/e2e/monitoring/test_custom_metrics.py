@@ -210,7 +210,7 @@ class Reports(Case):
     def test_a_class_matches_in_any_case_as_its_labels_do(self):
         rows = self.rows.assign(truth=self.rows["truth"].map({0: "legit", 1: "fraud"}))
         formulas = {"missed": "avg(CASE WHEN label = 'fraud' AND prediction <> label THEN inputs.amount ELSE 0 END)"}
-        declare("fraud", rows, formulas, classes=["Legit", "Fraud"])
+        declare("fraud", rows, formulas, classes=["Legit", "Fraud"], positive="Fraud")
         (group,) = report("fraud")["versions"]
         self.assert_group(group, formulas, rows, prediction="if(score >= 0.5, 'fraud', 'legit')")
 
@@ -226,7 +226,7 @@ class Reports(Case):
     def test_a_misspelled_class_makes_the_metric_unknown(self):
         rows = self.rows.assign(truth=self.rows["truth"].map({0: "legit", 1: "fraud"}))
         formulas = {"equal": "avg(label = 'fruad')", "listed": "avg(prediction IN ('legit', 'fruad'))"}
-        declare("fraud", rows, formulas, classes=["legit", "fraud"])
+        declare("fraud", rows, formulas, classes=["legit", "fraud"], positive="fraud")
         (group,) = report("fraud")["versions"]
         for name in formulas:
             self.assertIn("'fruad' is not one of the measured classes", group["metrics"][name]["unknown"])

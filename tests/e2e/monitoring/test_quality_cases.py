@@ -310,11 +310,7 @@ class Classes(Case):
         self.serve_onnx("reported", linear, rows)
         predict("reported", rows.assign(id=rows.index))
         frauds = table(rows.assign(id=rows.index, truth=truth)[truth == "fraud"], "reported.csv")
-        for settings, positive, warns in [
-            ({}, "fraud", False),
-            ({"positive": "legit"}, "legit", False),
-            ({"threshold": 0.5}, "legit", True),
-        ]:
+        for settings, positive in [({}, "fraud"), ({"positive": "legit"}, "legit"), ({"threshold": 0.5}, "fraud")]:
             with self.subTest(settings):
                 remarks = declare("reported", frauds, missing="legit", after="1ms", **settings)
                 self.assertIn(f"positive class {positive}", remarks)
@@ -329,7 +325,7 @@ class Classes(Case):
                     calibration=scores.sum() / (truth == positive).sum(),
                 )
                 for text in (remarks, found["notes"]):
-                    self.assertEqual("set `positive`" in text, warns, text)
+                    self.assertNotIn("set `positive`", text)
 
     def test_words_for_a_missing_value_are_no_class(self):
         serve("unknown", ["id"])

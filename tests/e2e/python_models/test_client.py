@@ -620,6 +620,10 @@ class Loop(unittest.TestCase):
         cluster.feedback(cluster.predict("loop", new), labels=labels.sort_index())
         quality = cluster.quality("loop", as_frame=True).loc["v1"]
         self.assertAlmostEqual(quality.auc, aucs[0])
+        # The overall recall of two words needs a positive class.
+        node.apply("Quality", "loop", {"labels": "feedback", "positive": "low"})
+        quality = cluster.quality("loop", as_frame=True).loc["v1"]
+        node.run("delete", "quality", "loop")
         recalls = recall_score(labels, first.predict(new), average=None)
         np.testing.assert_allclose([quality.recall_leaves, quality.recall_low_class], recalls)
         self.assertTrue(quality.recall_low < quality.recall < quality.recall_high)

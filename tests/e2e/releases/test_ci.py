@@ -192,9 +192,10 @@ class EqualToScikitLearn(unittest.TestCase):
             }
             maximums = {"logLoss": metrics.log_loss(truth, scores), "brier": metrics.brier_score_loss(truth, scores)}
             model = to_onnx(fitted, self.FEATURES[:1], options={"zipmap": False})
+            positive = ["--positive", "stays"] if "stays" in classes else []
             for flags in [], ["--score", "probabilities"]:
                 with self.subTest(classes=classes, flags=flags):
-                    self.assert_metrics(model, labels, minimums, maximums, *flags)
+                    self.assert_metrics(model, labels, minimums, maximums, *positive, *flags)
 
     def test_a_regression_model(self):
         fitted = LinearRegression().fit(self.FEATURES, self.AMOUNTS)
