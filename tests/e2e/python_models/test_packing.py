@@ -1,6 +1,10 @@
-"""A push says what it packs, and `.starlingignore` leaves out what Git would with the same rules."""
+"""A push says what it packs, and `.starlingignore` leaves out what Git would with the same rules.
+
+It stops at secrets, and at tables that Git ignores.
+"""
 
 import itertools
+import json
 import os
 import random
 import re
@@ -26,6 +30,7 @@ RULES = [
     *["lib/**/a.csv", "[ab].*", "[^am].txt", "?.txt", "!b.txt", "\\#c", "#c", "d e  ", "d\\ e", "b**t", "*/a.csv", ""],
 ]
 NUMBERS = itertools.count()
+KEY_HEADER = "-----BEGIN PRIVATE KEY-----"
 # Random names and patterns are made of these.
 LETTERS = "aaabb1A-] é"
 WILDCARDS = ["*", "?", "[ab]", "[!a]", "[^b]", "[a-b]", "[\\]]", "[]a]", "[a\\-c]", "[[:digit:]]", "\\a", "{a,b}"]
@@ -55,7 +60,7 @@ def setUpModule():
     unittest.addModuleCleanup(node.stop)
 
 
-class Packing(unittest.TestCase):
+class Project(unittest.TestCase):
     def setUp(self):
         self.outside = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-packing-")))
         self.folder = self.outside / "model"
@@ -70,15 +75,118 @@ class Packing(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         return done
 
-    def test_secrets_are_named_and_can_be_left_out(self):
+
+class PrivateFiles(Project):
+    def write_all(self, names):
+        for name in names:
+            self.write(name, "made up")
+
+    def refused(self, *command, text=None):
+        """Returns the reason, and the lines for `.starlingignore`."""
+        done = node.attempt(*(command or ("model", "push", "private", self.folder)), text=text)
+        self.assertEqual(done.returncode, 2, done.stderr)
+        reason, advice, *lines = done.stderr.partition("error: ")[2].splitlines()
+        self.assertIn(f"Add these lines to {self.folder}/.starlingignore.", advice)
+        return reason, lines
+
+    def uploaded(self, lines):
+        self.write(".starlingignore", "\n".join(lines))
+        self.push(model := f"m{next(NUMBERS)}")
+        node.run("model", "pull", model, "--version", "v1", "--to", pulled := self.outside / f"{model}.tar")
+        node.run("model", "delete", model)
+        with tarfile.open(pulled) as bundle:
+            return set(bundle.getnames())
+
+    def git(self, *arguments):
+        variables = {"PATH": os.environ["PATH"], "GIT_CONFIG_NOSYSTEM": "1"}
+        options = {"cwd": self.folder, "env": variables, "capture_output": True, "text": True}
+        done = subprocess.run(["git", *arguments], check=False, **options)
+        self.assertEqual(done.stderr, "")
+        return done.stdout.splitlines()
+
+    def test_each_command_is_refused_before_it_changes_anything(self):
+        self.write_all([".env", "data/customers.csv"])
+        self.write(".gitignore", ".env\ndata/\n")
+        (harmless := self.outside / "sum.onnx").write_bytes(sum_of("a"))
+        models = [
+            {"kind": "Model", "metadata": {"name": name}, "spec": {"versions": {"v1": {"artifact": str(path)}}}}
+            for name, path in [("private-first", harmless), ("private", self.folder)]
+        ]
+        manifest = "\n---\n".join(json.dumps({"apiVersion": "starling/v1", **model}) for model in models)
+        reason = "nothing was uploaded: .env may hold secrets, and Git ignores the table data/customers.csv."
+        for command in [(), ("release", "private", self.folder), ("apply", "-f-"), ("apply", "-f-", "--dry-run")]:
+            self.assertEqual(self.refused(*command, text=manifest), (reason, ["/.env", "/data/customers.csv"]))
+        self.assertNotIn("private", node.run("get", "models"))
+
+    def test_the_lines_can_be_pasted_both_ways(self):
+        secrets = {".env", "conf/.env.prod", ".aws/credentials", "old [1]/a.p12"}
+        tables = {"a b.csv", "[ab].CSV.gz", "x*?\\.db", "#größe/!c.parquet"}
+        others = {"a.CSV.gz", "xyz\\.db", "model.pkl.gz", ".env.example", "example.env", ".docker/Dockerfile"}
+        self.write_all(secrets | tables | others)
+        keys = {"key.json": json.dumps({"key": f"{KEY_HEADER}\n{'A' * 64}\n"}), "key.txt": f"{KEY_HEADER}\n{'A' * 64}"}
+        for name, text in {**keys, "parser.py": f"HEADER = '{KEY_HEADER}'", "empty.env": ""}.items():
+            self.write(name, text)
+        self.write(".gitignore", "a[\n*.csv\n*.gz\n*.db\n*.parquet\n!a.CSV.gz\n!xyz*\n")
+        others |= {"model.py", ".gitignore", "parser.py", "empty.env"}
+        _, lines = self.refused()
+        self.assertEqual(self.uploaded(lines), others)
+        self.assertEqual(self.uploaded(f"!{line}" for line in lines), others | secrets | tables | set(keys))
+
+    def test_many_tables_share_a_line_unless_it_would_match_another_file(self):
+        self.write_all([*(f"raw data/{number}.csv.gz" for number in range(11)), "people.csv", "rates.csv"])
+        self.write(".gitignore", "raw data/\npeople.csv\n")
+        reason, lines = self.refused()
+        self.assertTrue(reason.endswith(" and 2 more."), reason)
+        self.assertEqual(lines, ["/people.csv", "/raw\\ data/*.csv.gz"])
+        self.assertEqual(self.uploaded(lines), {"model.py", ".gitignore", "rates.csv"})
+
+    def test_a_sample_and_a_folder_that_git_ignores_pass(self):
+        self.write_all(["rates.csv", "people.tsv"])
+        self.write("sample.csv", "x\n1.0\n")
+        self.write("../.gitignore", "*.tsv\nsample.csv\n")
+        # Outside of a repository, the folders above do not count.
+        self.assertIn("people.tsv", self.uploaded([]))
+        self.git("init", "--quiet", "--template=", self.outside)
+        for rule in ("model/", "*", "**"):
+            self.write("../.gitignore", f"{rule}\n*.tsv\nsample.csv\n")
+            self.assertEqual(self.refused()[1], ["/people.tsv"], rule)
+
+    def test_the_refused_tables_are_those_that_git_ignores(self):
+        names = ["a.csv", "b.db", "data/a.csv", "data/raw/b.db", "lib/data/a.csv", "lib/b.db"]
+        self.write_all([*names, ".env"])
+        self.git("init", "--quiet", "--template=", self.outside)
+        rules = [
+            "*.csv",
+            "!a.csv",
+            "/a.csv",
+            "data/",
+            "!data/",
+            "data/*",
+            "!raw",
+            "model/lib",
+            "**/raw",
+            "*.db",
+            "!b.*",
+        ]
+        draw = random.Random(1)
+        for _ in range(25):
+            chosen = {folder: draw.sample(rules, 2) for folder in ("..", ".", "data", "lib")}
+            for folder, lines in chosen.items():
+                self.write(f"{folder}/.gitignore", "\n".join(lines))
+            expected = {f"/{name}" for name in [".env", *self.git("check-ignore", *names)]}
+            self.assertEqual(set(self.refused()[1]), expected, chosen)
+
+
+class Packing(Project):
+    def test_files_that_are_left_out_do_not_change_the_digest(self):
         digest = lambda done: re.search(r"sha256 (\w+)", done.stdout)[1]
         self.write("helper.py")
         plain = self.push("plain")
         self.assertRegex(plain.stderr, r"^packed 2 files \(\d+ B\)\n")
         self.assertNotIn("warning", plain.stderr)
-        self.write(".env", "PASSWORD=1")
         self.write("venv/pyvenv.cfg")
-        self.assertRegex(self.push("careless").stderr, r"left out venv/, which is a virtual.*\nwarning: \.env may hold")
+        self.assertIn("left out venv/, which is a virtual", self.push("careless").stderr)
+        self.write(".env", "PASSWORD=1")
         self.write(".starlingignore", ".env\r\nvenv/\r\n")
         careful = self.push("careful")
         self.assertEqual((careful.stderr, digest(careful)), (plain.stderr, digest(plain)))

@@ -17,6 +17,7 @@
 pub(crate) mod chain_parts;
 pub mod external_data;
 mod foreign_format;
+mod git_ignore;
 mod ignore_file;
 mod kind;
 mod left_out;
@@ -47,8 +48,8 @@ pub(crate) use chain_parts::{ChainPart, chain_parts};
 pub(crate) use external_data::has_dynamic_quantisation;
 pub use external_data::{DataFile, external_data};
 use foreign_format::{HEAD_BYTES, LFS_POINTER, SAVED_MODEL, recognise_network};
-pub use ignore_file::IGNORE_FILE;
-pub(crate) use ignore_file::IgnoreRules;
+pub use git_ignore::GitIgnore;
+pub use ignore_file::{IGNORE_FILE, IgnoreRules};
 pub use kind::ModelKind;
 pub(crate) use kind::compiled_file_at;
 pub use left_out::ExcludedFolder;

@@ -177,6 +177,11 @@ impl Contents {
         self.members.get(name).map(PathBuf::as_path)
     }
 
+    /// The folder that was packed. `None` for a file.
+    pub fn folder(&self) -> Option<&Path> {
+        self.folder.as_deref()
+    }
+
     /// The files by their names in the bundle.
     pub fn files(&self) -> &BTreeMap<String, PathBuf> {
         &self.members

@@ -16,7 +16,7 @@ use starling_engine::{SAMPLE_TABLES, prediction_tables};
 use starling_proto::admin::Origin;
 use tempfile::{NamedTempFile, TempDir};
 
-use super::{nested_model, packed_files};
+use super::{nested_model, packed_files, private_files};
 use crate::CliError;
 use crate::arguments::text_input;
 use crate::commands::models::import_mlserver::is_server_state;
@@ -277,6 +277,15 @@ impl LocalArtifact {
     pub fn check_parts(&self) -> Result<(), CliError> {
         let Source::Bundle(contents) = &self.source else { return Ok(()) };
         contents.check_parts(self.choice.is_none()).map_err(|error| CliError::Local(error.to_string()))
+    }
+
+    /// Refuses a local folder with secrets, or with tables that Git ignores. Blocks the thread.
+    pub fn check_private_files(&self) -> Result<(), CliError> {
+        match &self.source {
+            // A downloaded source has no folder to which the user could add rules.
+            Source::Bundle(contents) if self.origin.is_none() => private_files::check_contents(contents),
+            _ => Ok(()),
+        }
     }
 
     /// Lines that tell the user what is packed; none for a file that is sent as it is. Blocks the thread.

@@ -5,6 +5,7 @@ pub(crate) mod artifact;
 mod bucket_reader;
 pub(crate) mod nested_model;
 mod packed_files;
+mod private_files;
 pub(crate) mod push_from;
 pub mod source_config;
 pub(crate) mod step_files;

@@ -1,31 +1,13 @@
-//! Tells the user what a push packs, and warns of files that rarely belong to a model.
+//! Tells the user what a push packs.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use indicatif::HumanBytes;
 use starling_engine::bundle::{ExcludedFolder, IGNORE_FILE};
 
-/// Maximum number of files that a warning names.
-const NAMES_DISPLAYED_MAX: usize = 10;
 /// Maximum number of lines about top-level folders, and also about excluded files.
 const LINES_MAX: usize = 12;
-/// The header of a private key appears within this many bytes, also after a certificate or inside JSON.
-const HEAD_BYTES: u64 = 8 << 10;
-const KEY_EXTENSIONS: [&str; 5] = ["p12", "pfx", "jks", "keystore", "ppk"];
-const CREDENTIALS: [&str; 8] = [
-    ".env",
-    ".envrc",
-    ".netrc",
-    ".pypirc",
-    ".pgpass",
-    ".git-credentials",
-    ".databrickscfg",
-    "credentials.json",
-];
-const CREDENTIAL_FOLDERS: [&str; 5] = [".ssh", ".aws", ".azure", ".kube", ".docker"];
 
 /// Returns the lines to print. `files` maps each name in the bundle to a path on disk. Blocks on file I/O.
 pub(super) fn notes(
@@ -40,25 +22,10 @@ pub(super) fn notes(
         lines.push(format!("left out {} more such folders", left_out.len() - LINES_MAX));
     }
 
-    let mut warn = |names: &[&str], problem: &str| {
-        let more = if names.len() > NAMES_DISPLAYED_MAX { ", …" } else { "" };
-        let names = names[..names.len().min(NAMES_DISPLAYED_MAX)].join(", ");
-        lines.push(format!(
-            "warning: {names}{more} {problem}; list such files in {IGNORE_FILE} to leave them out"
-        ));
-    };
-
-    let secrets = files.iter().filter(|(name, file)| is_named_like_a_secret(name) || has_private_key(file));
-    let secrets = Vec::from_iter(secrets.map(|(name, _)| name.as_str()));
-    if !secrets.is_empty() {
-        warn(
-            &secrets,
-            "may hold secrets, which every node, every backup and everyone who may pull the model will have",
-        );
-    }
-
     if files.contains_key("pyvenv.cfg") || files.contains_key("conda-meta/history") {
-        warn(&["./"], "is a virtual environment, which nodes do not use");
+        lines.push(format!(
+            "warning: ./ is a virtual environment, which nodes do not use; list such files in {IGNORE_FILE} to leave them out"
+        ));
     }
     lines
 }
@@ -105,40 +72,14 @@ fn packed(files: &BTreeMap<String, PathBuf>) -> Vec<String> {
     lines
 }
 
-fn is_named_like_a_secret(name: &str) -> bool {
-    let (folders, file) = name.rsplit_once('/').unwrap_or(("", name));
-    let extension = file.rsplit_once('.').map(|(_, extension)| extension).unwrap_or_default();
-    let is_template = ["example", "sample", "template"].contains(&extension);
-    CREDENTIALS.contains(&file)
-        || KEY_EXTENSIONS.contains(&extension)
-        || extension == "env"
-        || file.starts_with(".env.") && !is_template
-        || ["id_rsa", "id_ecdsa", "id_ed25519"].contains(&file)
-        || folders.split('/').any(|folder| CREDENTIAL_FOLDERS.contains(&folder))
-}
-
-fn has_private_key(file: &Path) -> bool {
-    let mut head = Vec::new();
-    let _ = File::open(file).and_then(|file| file.take(HEAD_BYTES).read_to_end(&mut head));
-    String::from_utf8_lossy(&head).contains("PRIVATE KEY-----")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn secrets_and_what_is_left_out_are_named_and_other_files_counted_by_folder() {
+    fn excluded_folders_are_named_and_files_are_counted_by_folder() {
         let folder = tempfile::tempdir().unwrap();
-        let key = "-----BEGIN PRIVATE KEY-----";
-        let files = [
-            ("model.py", "pass"),
-            (".env.example", ""),
-            ("ca.pem", "-----BEGIN CERTIFICATE-----"),
-            (".env", ""),
-            ("conf/.env.prod", ""),
-            ("conf/signer.txt", key),
-        ];
+        let files = [("model.py", "pass"), ("empty", ""), ("conf/a.txt", "a"), ("conf/b.txt", "bb")];
         let written = files.into_iter().enumerate().map(|(number, (name, text))| {
             let file = folder.path().join(number.to_string());
             std::fs::write(&file, text).unwrap();
@@ -146,16 +87,12 @@ mod tests {
         });
         let lines = notes(&written.collect(), &[("venv/".to_owned(), ExcludedFolder::Environment)].into());
         let listed = [
-            "packed 6 files (58 B)",
-            "  ./: 4 files (31 B)",
-            "  conf/: 2 files (27 B)",
+            "packed 4 files (7 B)",
+            "  ./: 2 files (4 B)",
+            "  conf/: 2 files (3 B)",
             "left out venv/, which is a virtual environment",
         ];
-        assert_eq!(lines[..4], listed);
-        assert!(
-            lines[4].starts_with("warning: .env, conf/.env.prod, conf/signer.txt may hold secrets"),
-            "{lines:?}"
-        );
+        assert_eq!(lines, listed);
     }
 
     #[test]

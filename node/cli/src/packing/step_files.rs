@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use starling_connectors::sources::ModelSource;
 use starling_engine::bundle::{
-    BundleError, Contents, ModelFiles, ModelKind, OPTIONS_FILE, STEPS_OPTION, is_keyword_step, split_step,
-    step_kind,
+    BundleError, Contents, IGNORE_FILE, ModelFiles, ModelKind, OPTIONS_FILE, STEPS_OPTION, is_keyword_step,
+    split_step, step_kind,
 };
 use tempfile::TempDir;
 
@@ -190,6 +190,8 @@ fn add_links(links: &mut BTreeMap<PathBuf, PathBuf>, files: &[(PathBuf, PathBuf)
 fn write_folder(links: &BTreeMap<PathBuf, PathBuf>, steps: &[String]) -> io::Result<TempDir> {
     let folder = tempfile::tempdir()?;
     std::fs::write(folder.path().join(OPTIONS_FILE), json!({ STEPS_OPTION: steps }).to_string())?;
+    // The user has named each of these files.
+    std::fs::write(folder.path().join(IGNORE_FILE), "!*")?;
     for (name, file) in links {
         let link = folder.path().join(name);
         link.parent().map(std::fs::create_dir_all).transpose()?;

@@ -393,6 +393,7 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
     call: impl FnOnce(ReceiverStream<PushVersionRequest>) -> Call,
 ) -> Result<Answer, CliError> {
     artifact.check_parts()?;
+    artifact.check_private_files()?;
     let header = push_version_request::Header {
         model: model.to_owned(),
         label: label.to_owned(),

@@ -30,6 +30,10 @@ pub async fn fetch(
     let mut copies = Vec::new();
     for version in &mut manifest.versions {
         let Some(PendingFetch { source, spec, folder }) = version.to_fetch.take().map(|boxed| *boxed) else {
+            // The upload checks this too, but other parts of the manifest may have been applied by then.
+            if !known.iter().any(|stored| stored.sha256 == version.artifact.sha256) {
+                version.artifact.check_private_files()?;
+            }
             continue;
         };
         let resolved = push_from::resolve(&source).await?;
