@@ -11,7 +11,6 @@ from typing import Any
 from . import frames, saving
 from .errors import InvalidRequest, explained
 from .inspection import is_a, is_network, method_of
-from .project_files import IGNORE_FILE
 from .saving import Saved
 
 # A node compares no more rows with the training predictions.
@@ -115,9 +114,7 @@ def set_steps(folder: Path, steps: list[str]) -> None:
 
 
 def reserve(name: str, folder: Path) -> str:
-    """Returns a name that no file of the project has, and that its rules do not leave out."""
+    """Returns a name that no file of the project has."""
     while (folder / name).exists():
         name = f"pushed-{name}"
-    with open(folder / IGNORE_FILE, "a", encoding="utf-8") as rules:
-        rules.write(f"\n!/{name}\n!/{name}/**")
     return name

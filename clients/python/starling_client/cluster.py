@@ -341,9 +341,9 @@ class Cluster:
             if has_object and (type(model) is list or inspection.is_network(model)):
                 from . import networks
 
-                saved = networks.save(model, sample, folder, requirements, code, options)
+                saved = networks.save(model, sample, folder, requirements, code, self._program(), options)
             elif has_object:
-                saved = saving.save(model, sample, folder, requirements, code)
+                saved = saving.save(model, sample, folder, requirements, code, self._program())
             elif requirements is not None or code is not None:
                 raise InvalidRequest(
                     "`requirements` and `code` are for an object; put such files into the model's folder"

@@ -16,6 +16,7 @@ import cloudpickle
 import numpy
 
 from . import chains, exporters, frames, network_call, saving
+from .binary import Binary
 from .errors import InvalidRequest, explained
 from .inspection import is_a, is_network
 from .network_call import LABEL, Arrays, KerasCall, NetworkCall, Program, nan_rows, row_count, take
@@ -33,10 +34,12 @@ CHECK_SAMPLE = (
 )
 
 
-def save(model: Any, sample: Any, folder: Path, requirements: Any, code: Any, options: dict[str, Any]) -> Saved:
+def save(
+    model: Any, sample: Any, folder: Path, requirements: Any, code: Any, program: Binary, options: dict[str, Any]
+) -> Saved:
     """`model` is a network, or a list of steps. Removes the keywords from `options` that are not flags here."""
     *steps, net = model if isinstance(model, list) and model else [model]
-    save_object = partial(saving.save, folder=folder, requirements=requirements, code=code)
+    save_object = partial(saving.save, folder=folder, requirements=requirements, code=code, program=program)
     if not is_network(net) or steps and any(chains.is_embedder(step) or chains.is_path(step) for step in model):
         return chains.save(model, sample, folder, save_object)
     if chains.is_embedder(net) and not isinstance(sample, Mapping):

@@ -26,6 +26,7 @@ from typing import Any
 import cloudpickle
 
 from . import adapters, arrow_data, frames, inspection, json_values, training_mode, unused_columns
+from .binary import Binary
 from .errors import InvalidRequest, explained
 from .project_files import CODE, NAMED_MAX, ProjectFiles
 
@@ -180,6 +181,7 @@ def save(
     folder: Path,
     requirements: Iterable[str] | None,
     code: Iterable[Any] | None,
+    program: Binary,
     has_predictions: bool = True,
     first_step: Any = None,
 ) -> Saved:
@@ -222,7 +224,7 @@ def save(
     found = needs_of(folder / PICKLE, rows)
     releases, own_places, named = follow(found["places"], found["imported"])
     warn_of_changed_settings(found["settings"], own_places)
-    files = ProjectFiles(found, own_places, code)
+    files = ProjectFiles(found, own_places, code, program)
     pickle_name = add_files(files, folder)
     if requirements is None:
         pins = sorted({f"{one.name}=={one.version}" for one in releases}, key=str.lower)
@@ -291,7 +293,7 @@ def add_files(files: ProjectFiles, folder: Path) -> str:
     while Path(pickle_name) in files.sent | files.read:
         pickle_name = f"pushed-{pickle_name}"
     (folder / PICKLE).rename(folder / pickle_name)
-    files.copy_to(folder, [pickle_name, *WRITTEN, OPTIONS])
+    files.copy_to(folder)
     if files.data() or Path("model.py") in files.sent:
         # Otherwise one of those files could be taken for the model.
         add_options(folder, {"steps": [pickle_name]})

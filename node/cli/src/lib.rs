@@ -108,6 +108,9 @@ enum CliCommand {
     /// Worker process that checks the output schemas of a stream
     #[command(hide = true)]
     SchemaCheckWork,
+    /// Checks the files that the Python client is about to push
+    #[command(hide = true)]
+    CheckFiles(packing::check_files::CheckFilesArgs),
     /// Query the inference log with SQL
     Query(query::QueryArgs),
     /// Replay logged requests on two versions and compare them
@@ -241,6 +244,7 @@ impl Cli {
             CliCommand::Token(command) => on_runtime(token::run(&server, command)),
             CliCommand::Secret(command) => secret::run(command),
             CliCommand::Connection(args) => on_runtime(connection::run(&server, &args)),
+            CliCommand::CheckFiles(args) => packing::check_files::run(&args),
             CliCommand::Schema(args) => schema::run(&args),
             CliCommand::Feedback(args) => on_runtime(feedback::run(&server, args)),
             CliCommand::Release(args) => on_runtime(release::run(&server, *args)),

@@ -390,6 +390,14 @@ class Client(unittest.TestCase):
                 cluster.push("uses", cell["use"], sample=ROWS[["age"]].dropna())
         self.assertEqual(set(re.findall(r"uses `(\w+)`", str([it.message for it in warned]))), {"fixed", "splits"})
 
+    def test_a_secret_is_uploaded_only_if_code_names_the_file_itself(self):
+        (settings := folder / "settings").mkdir()
+        (secret := settings / ".env").write_text("PASSWORD=made-up")
+        with self.assertRaisesRegex(starling.InvalidRequest, r"(?s)^nothing was uploaded: .*\n/settings/\.env$"):
+            cluster.push("secretive", PIPELINE, sample=ROWS, code=[settings])
+        cluster.push("secretive", PIPELINE, sample=ROWS, code=[secret])
+        self.assertIn(b"PASSWORD=made-up", pulled("secretive").read_bytes())
+
     def test_a_function_brings_its_saved_models_and_other_files_only_by_name(self):
         (project := folder / "scoring/models").mkdir(parents=True)
         self.enterContext(contextlib.chdir(project.parent))

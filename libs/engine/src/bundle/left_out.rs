@@ -16,7 +16,7 @@ pub enum ExcludedFolder {
 
 impl ExcludedFolder {
     /// Blocking.
-    pub(super) fn new(folder: &Path) -> Option<Self> {
+    pub fn new(folder: &Path) -> Option<Self> {
         let has_file = |name: &str| folder.join(name).is_file();
         if has_file("LOCK") && NODE_MARKER_FILES.into_iter().any(has_file) {
             return Some(Self::DataDirectory);

@@ -3,6 +3,7 @@
 pub(crate) mod artifact;
 #[cfg(feature = "tables")]
 mod bucket_reader;
+pub(crate) mod check_files;
 pub(crate) mod nested_model;
 mod packed_files;
 mod private_files;

@@ -1,12 +1,20 @@
-"""A push leaves out hidden and ignored files. `git check-ignore` is the oracle for the rules."""
+"""A push of the Python client leaves out hidden and ignored files. `git check-ignore` is the oracle for the rules."""
 
+import importlib
 import os
 import random
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
-from starling_client.project_files import ProjectFiles
+
+from node import BINARY, ROOT
+
+sys.path.append(str(ROOT / "clients/python"))
+InvalidRequest = importlib.import_module("starling_client").InvalidRequest
+ProjectFiles = importlib.import_module("starling_client.project_files").ProjectFiles
+PROGRAM = importlib.import_module("starling_client.binary").Binary(BINARY, None, {})
 
 MODELS = {"a.pkl", "b.joblib", "shop/a.pkl", "shop/b.joblib", "shop/data/a.pkl", "shop/data/c.pkl"}
 OTHERS = {".env", ".private/a.pkl", "rates.csv"}
@@ -25,7 +33,12 @@ def chosen(project, read):
     """The files of a push whose model imports the package `shop`, and reads the files in `read`."""
     opened = [project / name for name in read]
     with pytest.warns(UserWarning, match="did not open shop/rows.csv, so"):
-        return ProjectFiles({"places": {}, "read": read, "opened": opened}, [project / "shop"], None)
+        return ProjectFiles({"places": {}, "read": read, "opened": opened}, [project / "shop"], None, PROGRAM)
+
+
+def named(*code):
+    """The files of a push with this `code=`."""
+    return set(map(str, ProjectFiles({"places": {}, "read": []}, [], code, PROGRAM).sent))
 
 
 def kept_by_git(folder, names):
@@ -62,6 +75,7 @@ def drawn_rules(seed):
     return "\n".join(draw.choice(["", "", "/", "!", "!/"]) + one + draw.choice(["", "", "/"]) for one in patterns)
 
 
+@pytest.mark.long
 def test_ignore_rules_may_name_the_folders_above_a_package(tmp_path):
     project, names = tmp_path / "project", {"shop/a.py", "shop/data/b.py", "shop/a.pkl", "shop/data/c.pkl"}
     for name in names:
@@ -72,8 +86,32 @@ def test_ignore_rules_may_name_the_folders_above_a_package(tmp_path):
     for rules in ["**/src/shop/a.pkl", "**/src/", "*.pkl\n!/lib/", "src/\n!a.pkl", *map(drawn_rules, range(150))]:
         (project / ".starlingignore").write_text(rules)
         kept = {name.removeprefix("lib/src/") for name in kept_by_git(project, {f"lib/src/{one}" for one in names})}
-        files = ProjectFiles(needs, [package], None)
-        assert set(map(str, files.data())) == {name for name in kept if name.endswith(".pkl")}, rules
-        # The binary applies the rules of the copy, also to code.
-        files.copy_to(tmp_path / "copy", [])
-        assert kept_by_git(tmp_path / "copy", set(map(str, files.sent))) == kept, rules
+        files = ProjectFiles(needs, [package], None, PROGRAM)
+        assert set(map(str, files.sent)) == kept, rules
+
+
+@pytest.mark.parametrize("sign", ["", "!"])
+def test_files_in_a_named_folder_are_refused_until_a_rule_decides(project, sign):
+    private = {"shop/.env", "shop/rows.csv"}
+    for name in private:
+        (project / name).write_text("made up")
+    (project / ".gitignore").write_text("*.csv\n*.pkl\n")
+    with pytest.raises(InvalidRequest, match=r"shop/\.env may hold secrets, and Git ignores the table") as raised:
+        named("shop")
+    _, advice, *lines = str(raised.value).splitlines()
+    assert str(project / ".starlingignore") in advice
+    assert named("shop", *private) >= private
+    (project / ".starlingignore").write_text("".join(f"{sign}{line}\n" for line in lines))
+    assert named("shop") & private == (private if sign else set())
+
+
+def test_only_files_that_would_be_uploaded_are_refused(project):
+    (project / ".gitignore").write_text("*.csv\n")
+    (project / "rates.csv").write_text("made up")
+    (project / "shop/.env").write_text("made up")
+    assert chosen(project, [*MODELS, "rates.csv"]).advice().startswith("The model reads rates.csv")
+    with pytest.raises(InvalidRequest, match=r"shop/\.env may hold secrets"):
+        chosen(project, [*MODELS, "shop/.env"])
+    (project / "shop/.env").rename(project / "shop/data/.env")
+    (project / "shop/data/pyvenv.cfg").touch()
+    assert named("shop") == {"shop/__init__.py", "shop/a.pkl", "shop/b.joblib", "shop/rows.csv"}
