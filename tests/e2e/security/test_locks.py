@@ -483,16 +483,16 @@ class Clients(unittest.TestCase):
             done = subprocess.run(line, capture_output=True, text=True, env=environment, timeout=HANG_SECONDS)
             self.assertIn("output_label", done.stdout, done.stderr)
 
-    def test_only_predictors_see_the_sample_in_a_models_openapi_document(self):
+    def test_only_deployers_see_the_sample_in_a_models_openapi_document(self):
         request = Path(node.folder.name) / "request.json"
         request.write_text(json.dumps({"inputs": [{**IMAGE["inputs"][0], "data": [7.25] * 64}]}))
         golden = Path(node.folder.name) / "golden.json"
         golden.write_text(node.run("model", "golden", "digits", "--input", request))
         node.serve("sampled", "v1", MODELS / "digits-v1.onnx", "--golden", golden)
         self.addCleanup(node.run, "model", "delete", "sampled")
-        for role in ("viewer", "predictor"):
+        for role in ("viewer", "predictor", "deployer"):
             status, document = ask("GET /v1/models/sampled/openapi.json", node.bearer(role))
-            self.assertEqual((status, "7.25" in document), (200, role == "predictor"))
+            self.assertEqual((status, "7.25" in document), (200, role == "deployer"))
 
     def test_prometheus(self):
         with tempfile.TemporaryDirectory() as folder:

@@ -1,4 +1,4 @@
-"""A token sees no findings of other models and no redacted fields of a sample, and is not quoted in errors."""
+"""A token sees no findings of other models and no sample below `deployer`, and is not quoted in errors."""
 
 import json
 import os
@@ -122,13 +122,12 @@ class Findings(unittest.TestCase):
 
 
 class Sample(unittest.TestCase):
-    def test_only_a_deployer_reads_the_fields_that_are_dropped_or_hashed(self):
+    def test_only_a_deployer_reads_the_sample(self):
         sample = {name: [value] for name, value in PERSON.items()}
         (project := folder / "people").mkdir()
         (project / "model.py").write_text(f"sample = {sample}\npredict = lambda inputs: inputs['plan']\n")
         node.serve("people", "v1", project)
-        node.apply("Capture", "people", {"drop": ["ssn"], "hash": ["email"]})
-        for role, expected in [("viewer", []), ("predictor", ["plan"]), ("deployer", list(PERSON))]:
+        for role, expected in [("viewer", []), ("predictor", []), ("deployer", list(PERSON))]:
             token = token_for(role, role, "people")
             example = node.attempt("describe", "model", "people", "--example", token=token).stdout
             for text in (example, page("/v1/models/people/openapi.json", token), page("/ui/models/people", token)):

@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use starling_api::example_request::columns_of;
 use starling_domain::Ordinal;
-use starling_monitoring::inference_log::names::is_match;
-use starling_monitoring::inference_log::redacted_names;
 use starling_proto::admin::{ModelCategoriesResponse, ModelSampleRequest, ModelSampleResponse};
 use starling_resources::tokens::Role;
 use tonic::Status;
@@ -27,10 +25,9 @@ pub(crate) async fn get(
     models.check(&request.model)?;
     let mut sample = from_holder(running, &request, timeout).await?;
     let state = running.consensus.applied().state;
-    // Lower roles must not see redacted inputs, because a predictor's token may be published in a web page.
+    // A sample is often a row of the training data, and a predictor's token may be published in a web page.
     if role < Role::Deployer {
-        let redacted = redacted_names(&state, &request.model);
-        sample.inputs.retain(|input| !is_match(&redacted, &input.name));
+        sample.inputs.clear();
     }
     // A sample has the order of the model's file, which callers may not use.
     let version =

@@ -19,7 +19,7 @@ use starling_proto::admin::{ModelSampleRequest, ModelSampleResponse};
 use super::error::RestError;
 use super::json_response;
 use super::target::ModelPath;
-use crate::servers::{AdminService, AuthContext, Node, least_role};
+use crate::servers::{AdminService, AuthContext, Node};
 
 /// Timeout for fetching the sample from another node.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,17 +44,15 @@ pub(super) async fn for_model(
     document.await.map_err(|error| RestError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
 }
 
-/// Fetches the model's example input. It may be real data, so its inputs are removed if the caller may not read them.
+/// Fetches the model's example input. It has no values for a role below `deployer`.
 async fn sample(
     node: Arc<Node>,
     auth: AuthContext,
     request: ModelSampleRequest,
 ) -> Option<ModelSampleResponse> {
-    let may_read = least_role("ModelSample").is_some_and(|least| auth.role >= least);
     let mut request = tonic::Request::new(request);
     request.extensions_mut().insert(auth);
     let service = AdminService::new(node);
     let sample = tokio::time::timeout(SAMPLE_TIMEOUT, service.model_sample(request)).await;
-    let sample = sample.ok()?.ok()?.into_inner();
-    Some(if may_read { sample } else { ModelSampleResponse { inputs: Vec::new(), ..sample } })
+    Some(sample.ok()?.ok()?.into_inner())
 }
