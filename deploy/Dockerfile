@@ -3,7 +3,7 @@
 #   docker build --file deploy/Dockerfile --tag starling:0.1.0 .
 #   docker build --file deploy/Dockerfile --tag starling:0.1.0-python --target python .
 #   docker build --file deploy/Dockerfile --tag starling:0.1.0-uv --target uv .
-#   docker run --publish 127.0.0.1:8000-8002:8000-8002 --volume starling-data:/data starling:0.1.0
+#   docker run --publish 8000-8002:8000-8002 --volume starling-data:/data starling:0.1.0
 FROM rust:1.95-bookworm AS build
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends python3 python3-pip \
@@ -29,8 +29,10 @@ COPY --from=build /usr/lib/libonnxruntime.so /opt/starling/libonnxruntime.so
 RUN ln -s /opt/starling/starling /usr/local/bin/starling
 ENV ORT_DYLIB_PATH=/opt/starling/libonnxruntime.so
 # Connections to published ports can arrive on the container's loopback interface, so loopback callers
-# are not trusted. This has no effect while the node runs with --insecure.
+# are not trusted.
 ENV STARLING_TRUST_LOOPBACK=false
+# A variable instead of a flag, so that commands in `docker exec` find the secret too.
+ENV STARLING_DATA_DIR=/data
 USER starling
 VOLUME /data
 # REST, gRPC, metrics and health checks, and traffic between nodes.
@@ -38,10 +40,8 @@ EXPOSE 8000 8001 8002 8003
 # tini reaps orphans, such as the workers of a deleted Python model, and with -s also when it is not process 1.
 # Do not add -g: a stopping node needs the processes of its Python models, so only the node may get SIGTERM.
 ENTRYPOINT ["/usr/bin/tini", "-s", "--", "starling"]
-# With --insecure, anyone who can reach the ports has full access without a token, so publish them only
-# to trusted networks. To require TLS and tokens, remove --insecure, mount a cluster secret and set
-# STARLING_SECRET_FILE to its path. Commands run inside the container then use that secret too.
-CMD ["serve", "--data-dir", "/data", "--host", "0.0.0.0", "--insecure"]
+# The node requires TLS and tokens. Without STARLING_SECRET_FILE, it generates its secret in /data.
+CMD ["serve", "--host", "0.0.0.0"]
 
 # Adds Python and numpy. For the packages of your models, build an image from this one with `pip install`.
 FROM base AS python
@@ -53,11 +53,8 @@ RUN apt-get update \
     && python3 -m venv /opt/python \
     && /opt/python/bin/pip install --no-cache-dir numpy==2.4.6
 ENV PATH=/opt/python/bin:$PATH \
-    STARLING_PYTHON=/opt/python/bin/python \
-    STARLING_DATA_DIR=/data
+    STARLING_PYTHON=/opt/python/bin/python
 USER starling
-# This image runs the code that is pushed to it, so it requires TLS and tokens by default.
-CMD ["serve", "--host", "0.0.0.0"]
 
 # Installs the packages that each model's files describe. This is a separate image, because a node that finds uv on
 # its PATH uses it instead of pip.

@@ -1,6 +1,7 @@
-# Three Starling nodes that form a cluster by themselves, without TLS or tokens.
-# The Helm chart in deploy/helm has both, and autoscaling. See docs/guides/operate/kubernetes.md.
+# Three Starling nodes that form a cluster by themselves, with TLS and tokens.
+# The Helm chart in deploy/helm also has autoscaling. See docs/guides/operate/kubernetes.md.
 #
+#   starling secret new | kubectl create secret generic starling-secret --from-file=secret=/dev/stdin
 #   kubectl apply --filename deploy/kubernetes/statefulset.yaml
 #   kubectl port-forward service/starling 8000 8001
 #
@@ -19,6 +20,7 @@ spec:
   publishNotReadyAddresses: true
   selector: { app: starling }
   ports:
+    - { name: metrics, port: 8002 }
     - { name: peer, port: 8003 }
 ---
 apiVersion: v1
@@ -30,8 +32,7 @@ spec:
   selector: { app: starling }
   ports:
     - { name: rest, port: 8000 }
-    - { name: grpc, port: 8001, appProtocol: kubernetes.io/h2c }
-    - { name: metrics, port: 8002 }
+    - { name: grpc, port: 8001 }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -43,8 +44,7 @@ spec:
   selector:
     matchLabels: { app: starling }
 ---
-# The nodes require no token (see --insecure below), so this policy restricts access. Only pods
-# labeled starling-client=true can reach REST and gRPC, and only nodes can reach the peer port.
+# Only pods labeled starling-client=true can reach REST and gRPC, and only nodes can reach the peer port.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -88,6 +88,8 @@ spec:
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/port: "8002"
+        # Prometheus needs the CA certificate and a token with the role `viewer`.
+        prometheus.io/scheme: https
     spec:
       # After SIGTERM a node reports that it is not ready and keeps serving for 5 s (`shutdown_delay`).
       # Within 20 s more (`shutdown_grace`) it hands over its vote and its models, and lets running requests finish.
@@ -117,11 +119,8 @@ spec:
             - --advertise=$(POD_NAME).starling-peers.$(POD_NAMESPACE).svc
             - --bootstrap-expect=3
             - --join=starling-0.starling-peers:8003,starling-1.starling-peers:8003,starling-2.starling-peers:8003
-            # Any client that the NetworkPolicy admits has full access. To require TLS and tokens, remove
-            # this flag, mount a cluster secret and set STARLING_SECRET_FILE, as the guide above shows.
-            - --insecure
-            # The next two flags matter once --insecure is removed. Clients of `kubectl port-forward` then need a
-            # token too, and the certificate is valid for the Service's names and the pod IP that Prometheus scrapes.
+            # Clients of `kubectl port-forward` need a token too, and the certificate is valid for the Service's
+            # names and the pod IP that Prometheus scrapes.
             - --trust-loopback=false
             - --tls-names=starling,starling.$(POD_NAMESPACE),starling.$(POD_NAMESPACE).svc,starling.$(POD_NAMESPACE).svc.cluster.local,$(POD_IP)
             # Longer timeouts than the defaults, because pods on shared machines can stall.
@@ -133,6 +132,8 @@ spec:
             # For batch jobs on a ReadWriteMany volume, uncomment this line and the two `shared` lines below.
             #- --job-places=/shared
           env:
+            # A variable instead of a flag, so that commands in `kubectl exec` use the secret too.
+            - { name: STARLING_SECRET_FILE, value: /etc/starling/secret }
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - name: POD_NAMESPACE
@@ -144,13 +145,18 @@ spec:
             - { name: grpc, containerPort: 8001 }
             - { name: metrics, containerPort: 8002 }
             - { name: peer, containerPort: 8003 }
+          startupProbe:
+            httpGet: { path: /livez, port: metrics, scheme: HTTPS }
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 150
           livenessProbe:
-            httpGet: { path: /livez, port: metrics }
+            httpGet: { path: /livez, port: metrics, scheme: HTTPS }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: { path: /readyz, port: metrics }
+            httpGet: { path: /readyz, port: metrics, scheme: HTTPS }
             periodSeconds: 1
             timeoutSeconds: 2
           securityContext:
@@ -166,9 +172,11 @@ spec:
             - { name: data, mountPath: /data }
             # For commands that you run in the pod: kubectl exec starling-0 -- starling …
             - { name: tmp, mountPath: /tmp }
+            - { name: secret, mountPath: /etc/starling, readOnly: true }
             #- { name: shared, mountPath: /shared }
       volumes:
         - { name: tmp, emptyDir: { sizeLimit: 1Gi } }
+        - { name: secret, secret: { secretName: starling-secret, defaultMode: 0440 } }
         #- { name: shared, persistentVolumeClaim: { claimName: shared } }
   volumeClaimTemplates:
     - metadata:

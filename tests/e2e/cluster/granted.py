@@ -100,6 +100,8 @@ class Machine:
                 os.chown(folder, user, user)
             self.outside[path] = folder
         self._process = self._log = None
+        # The file with the cluster's secret, as a path outside, if the node requires TLS and tokens.
+        self.secret = None
 
     def start(self, command, environment):
         """Runs a command as the first process there, with this environment and no other."""
@@ -116,8 +118,17 @@ class Machine:
 
     def try_to(self, *words, limit_seconds=HANG_SECONDS):
         """A command of the CLI, typed on this machine by somebody who may write everywhere."""
-        command = [*self._inside, BINARY, "--server", "127.0.0.1:8001", *words]
+        secret = ["env", f"STARLING_SECRET_FILE={self.secret}"] if self.secret else []
+        server = "https://localhost:8001" if self.secret else "127.0.0.1:8001"
+        command = [*self._inside, *secret, BINARY, "--server", server, *words]
         return subprocess.run(command, capture_output=True, text=True, timeout=limit_seconds)
+
+    def status_without_token(self, port, path):
+        """The HTTP status for a caller that has only the cluster's certificate."""
+        (authority := self._folder / "ca.pem").write_text(self.run("secret", "certificate"))
+        options = ["--silent", "--noproxy", "*", "--cacert", authority, "--write-out", "%{http_code}"]
+        command = [*self._inside, "curl", *options, "--output", os.devnull, f"https://localhost:{port}{path}"]
+        return int(subprocess.run(command, capture_output=True, check=True, timeout=HANG_SECONDS).stdout)
 
     def run(self, *words, **limit):
         done = self.try_to(*words, **limit)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import yaml
 
-from node import BINARY, FETCHED_RUNTIME, ROOT, Node, eventually
+from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, ROOT, Node, eventually
 
 DEPLOY = ROOT / "deploy"
 # With its own loopback interface, so that the usual ports are free.
@@ -38,8 +38,7 @@ class Deploy(unittest.TestCase):
         arguments = command[4:]
         with tempfile.TemporaryDirectory(prefix="starling-image-") as folder:
             ready_file = Path(folder) / "ready.json"
-            arguments = [argument.replace("/data", f"{folder}/data") for argument in arguments]
-            environment = dict(os.environ, STARLING_READY_FILE=str(ready_file))
+            environment = dict(os.environ, STARLING_READY_FILE=str(ready_file), STARLING_DATA_DIR=f"{folder}/data")
             if FETCHED_RUNTIME:
                 environment.setdefault("ORT_DYLIB_PATH", str(FETCHED_RUNTIME))
             node = subprocess.Popen(
@@ -86,6 +85,34 @@ class Deploy(unittest.TestCase):
                 for path, status in (("/livez", "200"), ("/v2/models", "401")):
                     said = subprocess.run([*asked, f"https://{name}:{port}{path}"], capture_output=True, text=True).stdout
                     self.assertEqual(said, status, f"{name}{path}")
+
+    def test_one_pipe_signs_in_from_outside_of_the_container(self):
+        node = Node("--trust-loopback=false")
+        self.addCleanup(node.stop)
+        server = f"https://{node.grpc}"
+        outside = {"XDG_CONFIG_HOME": self.enterContext(tempfile.TemporaryDirectory())}
+        inside = {"STARLING_DATA_DIR": str(node.data)}
+
+        def starling(variables, *words, text=""):
+            options = {"env": variables, "input": text, "cwd": outside["XDG_CONFIG_HOME"], "timeout": HANG_SECONDS}
+            return subprocess.run([BINARY, *words], capture_output=True, text=True, **options)
+
+        created = starling(inside, "--server", server, "token", "create", "me", "--role", "admin", "--with-ca")
+        *certificate, token = created.stdout.splitlines(keepends=True)
+        self.assertEqual("".join(certificate).split(), starling(inside, "secret", "certificate").stdout.split())
+        for incomplete in (token, "".join(certificate), created.stdout.replace("\n", "\n?", 1)):
+            self.assertNotEqual(starling(outside, "login", server, text=incomplete).returncode, 0)
+        for text in (created.stdout, created.stdout.replace("\n", "\r\n")):
+            done = starling(outside, "login", server, text=text)
+            self.assertEqual(done.returncode, 0, done.stderr)
+            self.assertIn("admin", starling(outside, "get", "tokens").stdout)
+
+    def test_no_token_is_created_if_there_is_no_ca_to_print(self):
+        node = Node()
+        self.addCleanup(node.stop)
+        create = ("token", "create", "me", "--role", "admin")
+        self.assertIn("leave out --with-ca", node.attempt(*create, "--with-ca").stderr)
+        self.assertEqual(node.attempt(*create).returncode, 0)
 
     def test_the_image_trusts_nobody_on_loopback(self):
         self.assertIn("ENV STARLING_TRUST_LOOPBACK=false", (DEPLOY / "Dockerfile").read_text().splitlines())

@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import subprocess
 import tempfile
 import unittest
 from pathlib import Path
@@ -85,7 +86,9 @@ class Granted(unittest.TestCase):
         network = self.network(["machine"])
         node = self.machine(network, "machine", Image.files, {Image.volume: None}, user=Image.user)
         node.start([*Image.entrypoint, *Image.command], Image.environment)
+        node.secret = node.outside[Image.volume] / "secret"
         self.does_its_work(node)
+        self.assertEqual(node.status_without_token(8000, "/v2/models"), 401)
 
     def test_kubernetes_grants_three_pods_what_they_need(self):
         text = (DEPLOY / "kubernetes/statefulset.yaml").read_text()
@@ -104,15 +107,27 @@ class Granted(unittest.TestCase):
         service = stateful_set["serviceName"]
         names = [f"starling-{number}" for number in range(stateful_set["replicas"])]
         network = self.network([f"{name} {name}.{service} {name}.{service}.test.svc" for name in names])
+        secret = self.shared_folder(user) / "secret"
+        subprocess.run([BINARY, "secret", "new", secret], check=True, capture_output=True)
+        shutil.chown(secret, user, user)
+        given = {"shared": shared, "secret": secret.parent}
+        variables = {variable["name"]: variable["value"] for variable in container["env"] if "value" in variable}
         nodes = []
         for name, machine in zip(names, network.machines):
-            folders = {place: shared if volume == "shared" else None for place, volume in places.items()}
+            folders = {place: given.get(volume) for place, volume in places.items()}
             node = self.machine(network, machine, files, folders, user=user)
             words = {"$(POD_NAME)": name, "$(POD_NAMESPACE)": "test", "$(POD_IP)": network.addresses[machine]}
             arguments = [re.sub(r"\$\(\w+\)", lambda found: words[found[0]], word) for word in container["args"]]
-            node.start([*Image.entrypoint, *arguments], Image.environment)
+            node.start([*Image.entrypoint, *arguments], Image.environment | variables)
+            node.secret = secret
             nodes.append(node)
         self.does_its_work(nodes[0], shared, next(place for place, volume in places.items() if volume == "shared"))
+        for node in nodes:
+            for probe in (container[f"{kind}Probe"]["httpGet"] for kind in ("startup", "liveness", "readiness")):
+                self.assertEqual(probe["scheme"], "HTTPS")
+                eventually(probe["path"], lambda: node.status_without_token(8002, probe["path"]) == 200)
+            self.assertEqual(node.status_without_token(8000, "/v2/models"), 401)
+            self.assertEqual(node.status_without_token(8002, "/metrics"), 401)
         # Requests have this room, and answers as much again.
         room = int(re.search(r'"max_request_bytes_in_flight":(\d+)', nodes[0].log())[1])
         self.assertEqual(room, 256 * MEBIBYTE)

@@ -6,6 +6,7 @@ In the stand-in for the Rust image, `cargo` only installs the binary under test.
 
 import json
 import os
+import re
 import shutil
 import ssl
 import subprocess
@@ -21,14 +22,21 @@ from node import BINARY, ROOT
 STORE = Path(os.environ.get("IMAGE_STORE", ROOT / ".cache/images"))
 DEBIAN, RUST = "docker.io/library/debian:bookworm-slim", "docker.io/library/rust:1.95-bookworm"
 BUILDAH = ["buildah", "--root", STORE / "storage", "--runroot", STORE / "run"]
-# Its arguments are the image's command. The other commands stand for `docker exec`.
-SERVE_AND_PREDICT = """
+GUIDE = (ROOT / "docs/guides/operate/containers-and-systemd.md").read_text()
+[(CREATE_TOKEN, LOGIN)] = re.findall(r"(?m)^docker exec starling (.*) \| (.*)$", GUIDE)
+# Its arguments are the image's command. Without STARLING_DATA_DIR, a command finds no secret, as outside of the container.
+SERVE_AND_PREDICT = f"""
 id -u
 "$@" >/tmp/node.log 2>&1 &
 trap 'kill $! 2>/dev/null || true; wait; cat /tmp/node.log >&2' EXIT
 for attempt in $(seq 600); do starling cluster status >/dev/null 2>&1 && break; sleep 0.1; done
+starling secret certificate >/tmp/ca.pem
+test "$(curl --silent --noproxy '*' --cacert /tmp/ca.pem -o /dev/null -w '%{{http_code}}' https://localhost:8000/v2/models)" = 401
+export XDG_CONFIG_HOME=/tmp/config
+{CREATE_TOKEN} | env -u STARLING_DATA_DIR {LOGIN} >&2
+unset STARLING_DATA_DIR
 starling model push echo /model >&2
-echo '{"x": 1.5}' | starling predict echo --input -
+echo '{{"x": 1.5}}' | starling predict echo --input -
 # As `docker stop`. The script fails unless the entry point exits with 0.
 kill -TERM $!
 wait $!

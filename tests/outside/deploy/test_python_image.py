@@ -14,14 +14,13 @@ MODEL = "sample = [[1.0]]\npredict = lambda rows: rows\n"
 
 class PythonImageTest(unittest.TestCase):
     def test_it_requires_a_token_and_loads_a_python_model(self):
-        stage = (ROOT / "deploy/Dockerfile").read_text().partition(" AS python\n")[2].partition("\nFROM ")[0]
-        environment = dict(re.findall(r"(STARLING_\w+)=(\S+)", stage))
+        stages = (ROOT / "deploy/Dockerfile").read_text().partition(" AS uv\n")[0]
+        environment = dict(re.findall(r"(STARLING_\w+)=(\S+)", stages))
         python = temporary_folder(self)
         (python / "python").symlink_to(sys.executable)
         mounts = {"/data": temporary_folder(self), "/opt/python/bin": python}
-        # The first stage sets this variable. Without it, a node on loopback would trust this test.
-        node = Container(self, "node", {}, mounts, {**environment, "STARLING_TRUST_LOOPBACK": "false"})
-        node.start(["starling", *json.loads(re.search(r"^CMD (.*)$", stage, re.MULTILINE)[1])])
+        node = Container(self, "node", {}, mounts, environment)
+        node.start(["starling", *json.loads(re.search(r"^CMD (.*)$", stages, re.MULTILINE)[1])])
         eventually("the node is ready", lambda: node.get(8002, "/readyz")[0] == 200)
 
         ca = node.execute("starling", "secret", "certificate")

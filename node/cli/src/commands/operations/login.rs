@@ -4,6 +4,8 @@ use std::io::{IsTerminal, Read};
 use std::path::PathBuf;
 
 use clap::Args;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use starling_api::client::connection::connect_with;
 use starling_api::client::credentials::{
     KnownSecrets, Login, UserAuth, authorities, read_authorities, secrets, token_from_environment,
@@ -16,6 +18,7 @@ use crate::{CliError, output};
 
 /// Tokens of identity providers are long, because they name all groups of a user.
 const TOKEN_BYTES_MAX: u64 = 64 << 10;
+const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
 /// Arguments of `starling login`.
 #[derive(Debug, Args)]
@@ -24,8 +27,9 @@ Examples:
   starling login https://10.0.0.1:8001 < token
   starling login https://10.0.0.1:8001
 
-The token is read from standard input. Without a token, the cluster secret must
-be readable on this machine.")]
+The token is read from standard input, where a CA certificate may precede it,
+as `starling token create --with-ca` prints them. Without a token, the cluster
+secret must be readable on this machine.")]
 pub struct LoginArgs {
     /// Any node, as https://HOST:GRPC_PORT
     server: String,
@@ -42,7 +46,9 @@ pub async fn run(args: LoginArgs) -> Result<(), CliError> {
 
     // In order of preference: a token that the user gives, the cluster secret, or the token of an earlier login.
     let secrets = secrets()?;
-    let token = match token()? {
+    let input = read_input()?;
+    let (piped_ca, token) = split_input(&input);
+    let token = match token {
         None if secrets.is_none() => stored_token(&server),
         token => token,
     };
@@ -66,6 +72,12 @@ pub async fn run(args: LoginArgs) -> Result<(), CliError> {
         login.ca = text.map_err(|error| CliError::Local(format!("{}: {error}", file.display())))?;
     }
 
+    for certificate in CertificateDer::pem_slice_iter(piped_ca.as_bytes()) {
+        let certificate = certificate.map_err(|error| CliError::Local(format!("standard input: {error}")))?;
+        credentials.authorities.push(certificate);
+    }
+    login.ca.insert_str(0, &piped_ca);
+
     credentials.is_explicit = true;
     let channel = connect_with(&server, &credentials).await?;
     AdminClient::new(channel.clone()).cluster_status(ClusterStatusRequest::default()).await?;
@@ -87,10 +99,10 @@ fn stored_token(server: &str) -> Option<String> {
 
 /// Reads the token from the environment, or from a file or pipe on standard input. It never prompts,
 /// because a typed token would be visible on the terminal.
-fn token() -> Result<Option<String>, CliError> {
+fn read_input() -> Result<String, CliError> {
     let given = token_from_environment();
     if given.is_some() || std::io::stdin().is_terminal() {
-        return Ok(given);
+        return Ok(given.unwrap_or_default());
     }
     let mut text = String::new();
     let read = std::io::stdin().take(TOKEN_BYTES_MAX).read_to_string(&mut text);
@@ -101,5 +113,14 @@ fn token() -> Result<Option<String>, CliError> {
             TOKEN_BYTES_MAX >> 10
         )));
     }
-    Ok(Some(text.trim().to_owned()).filter(|token| !token.is_empty()))
+    Ok(text)
+}
+
+/// Returns the certificates as PEM, which may be empty, and the token after them.
+fn split_input(input: &str) -> (String, Option<String>) {
+    let (certificates, token) = match input.rsplit_once(CERTIFICATE_END) {
+        Some((start, token)) => (format!("{start}{CERTIFICATE_END}\n"), token),
+        None => (String::new(), input),
+    };
+    (certificates, Some(token.trim().to_owned()).filter(|token| !token.is_empty()))
 }

@@ -5,12 +5,14 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use starling_api::client::connection::new_request_id;
+use starling_api::client::connection::{connect_to_any, new_request_id};
+use starling_api::client::credentials::UserAuth;
 use starling_control::teams::Team;
 use starling_proto::admin::{GetResourceRequest, PutResourceRequest};
 use starling_resources::{Kind, duration, tokens};
 use tonic::{Code, Status};
 
+use crate::commands::setup::connection::pem;
 use crate::resource::resources;
 use crate::{CliError, output};
 
@@ -58,15 +60,29 @@ pub struct CreateArgs {
     /// Allow pushing models that contain code, such as Python models. This is as powerful as the admin role
     #[arg(long)]
     code: bool,
+    /// Print the cluster's CA certificate before the token. `starling login` reads both
+    #[arg(long)]
+    with_ca: bool,
 }
 
 pub async fn run(server: &str, command: TokenCommand) -> Result<(), CliError> {
-    let TokenCommand::Create(CreateArgs { name, role, models, team, expires, requests_per_second, code }) =
-        command;
+    let TokenCommand::Create(CreateArgs {
+        name,
+        role,
+        models,
+        team,
+        expires,
+        requests_per_second,
+        code,
+        with_ca,
+    }) = command;
     if let Some(team) = team.clone() {
         let request = GetResourceRequest { kind: Team::NAME.to_owned(), name: team, stale: false };
         resources(server).await?.get_resource(request).await?;
     }
+
+    // Read first, so that a failure leaves no token that was never printed.
+    let ca = if with_ca { trusted_certificates(server).await? } else { String::new() };
 
     let until = expires.map(|duration| {
         jiff::Timestamp::now().checked_add(duration).and_then(|until| until.round(jiff::Unit::Second))
@@ -112,5 +128,16 @@ pub async fn run(server: &str, command: TokenCommand) -> Result<(), CliError> {
     output::note(&format!(
         "token {name}: {role}; it is shown only now, and `starling delete token {name}` revokes it"
     ));
-    output::print_line(&token)
+    output::print_line(&format!("{ca}{token}"))
+}
+
+/// Returns the authorities by which this command verifies the server, as PEM.
+async fn trusted_certificates(server: &str) -> Result<String, CliError> {
+    let (server, _) = connect_to_any(server).await?;
+    let authorities = UserAuth::new(&server)?.authorities;
+    if authorities.is_empty() {
+        let reason = "no CA certificate is known here; run this command on a node that has a secret, or leave out --with-ca";
+        return Err(CliError::Local(reason.to_owned()));
+    }
+    Ok(authorities.iter().map(|certificate| pem(certificate)).collect())
 }

@@ -86,7 +86,7 @@ fn rest_addresses(mut nodes: Vec<Node>, dialled: &[String], tls_host: Option<&st
     }
 }
 
-fn pem(certificate: &[u8]) -> String {
+pub(crate) fn pem(certificate: &[u8]) -> String {
     let lines = String::from_iter(certificate.chunks(PEM_BYTES).map(|line| STANDARD.encode(line) + "\n"));
     format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
 }
