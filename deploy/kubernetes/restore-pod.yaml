@@ -36,7 +36,7 @@ spec:
           mkdir -p record
           for name in tables copies; do [ ! -d old/record/$name ] || mv old/record/$name record/; done
           # The node listens only on loopback, and is stopped as soon as it has restored the backup.
-          starling serve --data-dir=/data --restore=cluster.tar --insecure --shutdown-delay=0s --ready-file=/tmp/restored &
+          starling serve --data-dir=/data --restore=cluster.tar --restore-as=replacement --insecure --shutdown-delay=0s --ready-file=/tmp/restored &
           until [ -e /tmp/restored ]; do kill -0 $!; sleep 0.1; done
           kill $!
           wait $!

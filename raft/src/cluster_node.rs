@@ -50,7 +50,7 @@ pub use self::data_dir::{DataDirLock, lock as lock_data_dir, make as make_data_d
 pub use self::events::EventReader;
 pub use self::last_copy::{LastCopies, LastCopy};
 pub use self::peer_acceptor::{FORWARDING_MARK, ForwardingAcceptor};
-pub use self::restore::NOTIFIED_FILE;
+pub use self::restore::{NOTIFIED_FILE, RestoreAs};
 pub use self::watchdog::CriticalGuard;
 pub use crate::log::log_store::Durability;
 
@@ -107,6 +107,8 @@ pub struct ClusterNodeConfig {
     pub tls: PeerTls,
     /// A backup for an empty data directory, which becomes a new cluster of one.
     pub restore: Option<PathBuf>,
+    /// If `None`, a backup that has a job is refused.
+    pub restore_as: Option<RestoreAs>,
 }
 
 /// Reason why a node cannot start. The message says what to do.

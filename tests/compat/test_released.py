@@ -69,7 +69,7 @@ class Released(unittest.TestCase):
                 if archive.name.startswith("4c4aec8"):
                     self.assertFalse(backup.exists(), "that release made none")
                     continue
-                restored = Node("--restore", backup)
+                restored = Node("--restore", backup, "--restore-as", "replacement")
                 self.addCleanup(restored.stop)
                 self.are_declared(restored, json.loads((Path(folder) / "expected.json").read_text()))
 

@@ -133,6 +133,7 @@ impl Node {
             forwarding: Some(acceptor),
             tls,
             restore: None,
+            restore_as: None,
         };
 
         let inference_config = InferenceConfig {

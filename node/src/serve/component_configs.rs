@@ -11,7 +11,7 @@ use starling_domain::{Addresses, FeatureLevel};
 use starling_jobs::JobsConfig;
 use starling_monitoring::feedback::FeedbackConfig;
 use starling_monitoring::inference_log::InferenceLogConfig;
-use starling_raft::cluster_node::{ClusterNodeConfig, Durability, ForwardingAcceptor};
+use starling_raft::cluster_node::{ClusterNodeConfig, Durability, ForwardingAcceptor, RestoreAs};
 use starling_raft::log::log_store::LogStoreOptions;
 use starling_raft::membership::NON_VOTING_LABEL;
 use starling_raft::peers::tls::PeerTls;
@@ -84,6 +84,11 @@ pub(super) fn cluster_node_config(
         forwarding: Some(forwarding),
         tls,
         restore: settings.restore.clone(),
+        restore_as: match settings.restore_as.as_str() {
+            "replacement" => Some(RestoreAs::Replacement),
+            "copy" => Some(RestoreAs::Copy),
+            _ => None,
+        },
     })
 }
 

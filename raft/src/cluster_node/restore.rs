@@ -11,7 +11,7 @@ use bytes::Bytes;
 use openraft::{BasicNode, Membership};
 use starling_domain::{
     ArtifactDigest, ClusterEvent, ClusterId, Command, EntryContext, Event, LogIndex, MemberCommand, NodeId,
-    Principal, Rejection, RequestId, State, WallTime, predecessors,
+    Principal, Rejection, RequestId, ResourceCommand, ResourceKey, State, WallTime, predecessors,
 };
 use starling_proto::peer;
 use tokio::runtime::Handle;
@@ -36,6 +36,18 @@ const UNFINISHED: &str = "restoring";
 /// Folders that are recreated after an interrupted restore. Model files are checked and may stay.
 const RECREATED_FOLDERS: [&str; 3] = ["log", "history", "snapshots"];
 const CHUNK_BYTES: usize = 1 << 20;
+const JOB_KIND: &str = "Job";
+/// Kinds of the resources that a copy deletes, because they act on the systems of the original cluster.
+const KINDS_OF_ORIGINAL: [&str; 3] = [JOB_KIND, "Automation", "Contact"];
+
+/// Whether the cluster that made a backup still runs. Only the operator can know that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RestoreAs {
+    /// The original cluster is gone, and its jobs continue here.
+    Replacement,
+    /// The original cluster still runs, and keeps its jobs, automations and contacts for itself.
+    Copy,
+}
 
 /// Refuses to start a node on a data directory whose restore was interrupted.
 pub(super) fn check_finished(data_dir: &Path) -> Result<(), StartError> {
@@ -77,7 +89,8 @@ pub(super) async fn restore(
         ArtifactStore::open(dir, config.max_artefact_bytes).map_err(|error| refused(error.to_string()))?;
     let file = backup.to_owned();
     let runtime = Handle::current();
-    let unpacked = spawn_blocking(move || unpack(&file, &unfinished, &artifacts, &runtime)).await;
+    let restore_as = config.restore_as;
+    let unpacked = spawn_blocking(move || unpack(&file, &unfinished, restore_as, &artifacts, &runtime)).await;
     unpacked.map_err(|panic| refused(panic.to_string()))?.map_err(unusable)?;
 
     let identity = IdentityStore::open(dir)?;
@@ -91,7 +104,8 @@ pub(super) async fn restore(
     };
     let folder = dir.clone();
     let address = config.addresses.peer.clone();
-    let founded = spawn_blocking(move || found_new_cluster(&folder, cluster_id, joining, address)).await;
+    let founded =
+        spawn_blocking(move || found_new_cluster(&folder, cluster_id, joining, address, restore_as)).await;
     let founded = founded.map_err(|panic| refused(panic.to_string()))?.map_err(unusable)?;
 
     let log = log_store::open(&dir.join("log"), log).map_err(|error| refused(error.to_string()))?;
@@ -126,7 +140,13 @@ fn clear(dir: &Path) -> io::Result<()> {
 }
 
 /// Moves model files to the artifact store and all other files to `folder`. Blocks.
-fn unpack(backup: &Path, folder: &Path, artifacts: &ArtifactStore, runtime: &Handle) -> io::Result<()> {
+fn unpack(
+    backup: &Path,
+    folder: &Path,
+    restore_as: Option<RestoreAs>,
+    artifacts: &ArtifactStore,
+    runtime: &Handle,
+) -> io::Result<()> {
     let mut archive = tar::Archive::new(File::open(backup)?);
     let mut has_end_marker = false;
     for entry in archive.entries()? {
@@ -150,9 +170,49 @@ fn unpack(backup: &Path, folder: &Path, artifacts: &ArtifactStore, runtime: &Han
             }
             Err(_) => drop(io::copy(&mut entry, &mut File::create(folder.join(&name))?)?),
         }
+        // The state is the first file of a backup, so a refusal leaves no model file behind.
+        if name == SNAPSHOT_NAME && restore_as.is_none() {
+            require_no_jobs(folder)?;
+        }
         has_end_marker |= name == END_NAME;
     }
     if has_end_marker { Ok(()) } else { Err(io::Error::other("it is truncated: take another backup")) }
+}
+
+/// If the state in `folder` has a job, deletes the folder and fails. Blocks.
+fn require_no_jobs(folder: &Path) -> io::Result<()> {
+    // An unreadable state is reported later, when it is known whether the backup is truncated.
+    let Ok(snapshot) = Snapshot::read(&folder.join(SNAPSHOT_NAME)) else { return Ok(()) };
+    let jobs = match keys_of_kind(&snapshot.state, JOB_KIND).len() {
+        0 => return Ok(()),
+        1 => "1 job".to_owned(),
+        count => format!("{count} jobs"),
+    };
+
+    fs::remove_dir_all(folder)?;
+    Err(io::Error::other(format!(
+        "nothing was restored: the backup has {jobs}, which would take the original cluster's messages and write its outputs.\n\
+         If that cluster is gone, add --restore-as replacement. If it still runs, add --restore-as copy."
+    )))
+}
+
+fn keys_of_kind(state: &State, kind: &str) -> Vec<ResourceKey> {
+    let keys = state.resources.iter().map(|resource| &resource.key);
+    keys.filter(|key| key.kind.as_str() == kind).cloned().collect()
+}
+
+/// Returns the commands that separate a copy from the original cluster. They delete at once, because a controller
+/// would clean up the files and consumer groups that the original still uses.
+fn deletions_for_copy(state: &State) -> Vec<Command> {
+    let [jobs, automations, contacts] = KINDS_OF_ORIGINAL.map(|kind| keys_of_kind(state, kind));
+    tracing::warn!(
+        jobs = jobs.len(),
+        automations = automations.len(),
+        contacts = contacts.len(),
+        "this cluster is a copy, so the jobs, automations and contacts of the backup are deleted"
+    );
+    let keys = jobs.into_iter().chain(automations).chain(contacts);
+    keys.map(|key| Command::Resource(ResourceCommand::Delete { key, uid: None, at_once: true })).collect()
 }
 
 fn store_model_file(
@@ -188,6 +248,7 @@ fn found_new_cluster(
     cluster_id: ClusterId,
     joining: MemberCommand,
     address: String,
+    restore_as: Option<RestoreAs>,
 ) -> io::Result<FoundedCluster> {
     let unfinished = dir.join(UNFINISHED);
     let Snapshot { meta, state, segments } = Snapshot::read(&unfinished.join(SNAPSHOT_NAME))?;
@@ -213,7 +274,7 @@ fn found_new_cluster(
     }
 
     let last = index_after_lost_entries(last, state.cluster.wall_time, now());
-    let founded = refound(state, last, cluster_id, joining, now()).map_err(io::Error::other)?;
+    let founded = refound(state, last, cluster_id, joining, restore_as, now()).map_err(io::Error::other)?;
     history.append(&founded.events)?;
     history.seal()?;
 
@@ -252,11 +313,13 @@ fn refound(
     last: LogIndex,
     cluster_id: ClusterId,
     joining: MemberCommand,
+    restore_as: Option<RestoreAs>,
     wall_time: WallTime,
 ) -> Result<FoundedCluster, Rejection> {
     // The old cluster may have written rows to the inference log after the backup. Those rows are lost.
     let rows = LoggedRows::LostUntil(wall_time);
     let removals = Vec::from_iter(state.members.iter().map(|member| removal(&state, member.node_id, rows)));
+    let deletions = if restore_as == Some(RestoreAs::Copy) { deletions_for_copy(&state) } else { Vec::new() };
 
     let mut context = EntryContext {
         log_index: LogIndex::new(last.get() + 1),
@@ -275,7 +338,9 @@ fn refound(
 
     let mut events = vec![HistoryRecord::new(&context, founding)];
     let mut node_id = None;
-    for command in [Command::Member(joining)].into_iter().chain(removals).chain(predecessor_record) {
+    for command in
+        [Command::Member(joining)].into_iter().chain(removals).chain(predecessor_record).chain(deletions)
+    {
         context.log_index = LogIndex::new(context.log_index.get() + 1);
         context.request_id = RequestId::new(Uuid::now_v7());
         let (new_events, outcome) = state.apply(&context, &command);
@@ -332,7 +397,8 @@ mod tests {
             state.apply(&context, command).1.unwrap();
         }
         let before = state.clone();
-        let founded = refound(state, LogIndex::new(40), new, join(3), WallTime::from_unix_micros(2)).unwrap();
+        let founded =
+            refound(state, LogIndex::new(40), new, join(3), None, WallTime::from_unix_micros(2)).unwrap();
         assert_eq!((founded.node_id, founded.log_index), (NodeId::new(1_042), LogIndex::new(44)));
         assert_eq!(founded.state.cluster.id, Some(new));
         let members: Vec<NodeId> = founded.state.members.iter().map(|member| member.node_id).collect();

@@ -59,6 +59,7 @@ pub fn config(data_dir: &Path, join: &[&str]) -> (ClusterNodeConfig, String) {
         forwarding: None,
         tls: PeerTls::default(),
         restore: None,
+        restore_as: None,
     };
     (config, address)
 }

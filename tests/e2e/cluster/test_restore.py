@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import subprocess
 import tarfile
 import tempfile
 import unittest
@@ -11,7 +12,7 @@ import pytest
 from stores import Kafka
 from sum_model import sum_of
 
-from node import ROOT, Node, eventually
+from node import BINARY, HANG_SECONDS, ROOT, Node, eventually
 
 
 class Restore(unittest.TestCase):
@@ -26,6 +27,17 @@ class Restore(unittest.TestCase):
         node = Node(*self.flags, *flags, data=data)
         self.addCleanup(node.stop)
         return node
+
+    def refusal(self, data):
+        """Restores the backup without `--restore-as`, and returns the error."""
+        ports = [f"--{name}-port=0" for name in ("rest", "grpc", "metrics", "peer")]
+        command = [BINARY, "serve", *ports, "--data-dir", data, "--restore", self.backup]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS, check=False)
+        self.assertEqual(done.returncode, 2, done.stderr)
+        self.assertEqual(
+            {"restoring", "identity.json", "log", "snapshots"} & {path.name for path in data.iterdir()}, set()
+        )
+        return done.stderr
 
     def serve(self, node):
         node.serve("sum", "v1", sum_of("x"))
@@ -58,7 +70,7 @@ class Restore(unittest.TestCase):
                 # The query moves the node's journal into the shared tables.
                 node.query("SELECT count(*) FROM sum")
                 node.end()
-                node = self.start("--restore", self.folder / f"{generation}.tar")
+                node = self.start("--restore", self.folder / f"{generation}.tar", "--restore-as", "replacement")
             (self.lake / f"in/{generation}.csv").write_text(f"x\n{generation}\n")
             node.run("job", "run", "nightly", "--wait")
             kafka.write("rows", [(None, json.dumps({"x": generation, "customer": "eve"}), {})])
@@ -75,19 +87,36 @@ class Restore(unittest.TestCase):
         self.assertEqual(self.forget(node, "bob"), 3)
 
         # A copy for staging, made as the guide says, shares nothing with production.
+        node.apply("Contact", "ops", {"webhook": {"url": {"env": "OPS_WEBHOOK"}}})
         node.run("cluster", "backup", self.backup)
-        places, self.flags = self.flags[-1], []
-        staging = self.start("--restore", self.backup)
-        staging.run("delete", "job", "stream")
-        eventually("the job is gone", lambda: "stream" not in staging.run("get", "jobs"))
-        staging.end()
-        staging = Node("--job-places", places, data=staging.data)
-        self.addCleanup(staging.stop)
+        self.flags = self.flags[-2:]
+        data = self.folder / "staging/data"
+        self.assertIn("the backup has 2 jobs", self.refusal(data))
+        staging = self.start("--restore", self.backup, "--restore-as", "copy", data=data)
+        for kind, name in [("jobs", "stream"), ("jobs", "nightly"), ("contacts", "ops")]:
+            self.assertIn(name, node.run("get", kind))
+            self.assertNotIn(f"/{name}", staging.run("get", kind, "-o", "name"))
         kafka.topic("staging.dead-letters")
         staging.apply("Job", "stream", {"model": "sum", **topics, "to": kafka.topic("staging")})
         kafka.write("rows", [(None, json.dumps({"x": 3, "customer": "eve"}), {})])
         for topic in ("staging", "scores"):
             self.assertEqual([json.loads(message.value())["score"] for message in kafka.read(topic, 4)], [0, 1, 2, 3])
+
+    @pytest.mark.long
+    def test_a_refused_restore_succeeds_as_a_replacement_and_a_member_ignores_both_flags(self):
+        self.flags += ["--job-places", self.lake]
+        original = self.start()
+        self.serve(original)
+        original.apply("Job", "nightly", {"model": "sum", "from": f"{self.lake}/in/*.csv", "to": f"{self.lake}/out/"})
+        original.run("cluster", "backup", self.backup)
+        original.end()
+
+        data = self.folder / "restored/data"
+        self.assertRegex(self.refusal(data), r"(?s)has 1 job,.*--restore-as replacement.*--restore-as copy")
+        for flags in (["--restore-as", "replacement"], ["--restore-as", "copy"], []):
+            node = self.start("--restore", self.backup, *flags, data=data)
+            self.assertIn("nightly", node.run("get", "jobs"))
+            node.end()
 
     @pytest.mark.long
     def test_two_restores_of_one_backup_share_a_record_place_and_lose_no_row(self):

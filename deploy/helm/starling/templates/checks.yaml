@@ -1,6 +1,6 @@
 {{- /* Refuses combinations of values that the schema cannot explain. Renders nothing. */ -}}
 {{- range list "data_dir" "advertise" "rest_port" "grpc_port" "metrics_port" "peer_port" "shutdown_delay" "shutdown_grace"
-  "join" "bootstrap_expect" "voters_max" "non_voting" "restore" "secret_file" "trust_loopback" "tls_cert" "tls_key" "tls_names" }}
+  "join" "bootstrap_expect" "voters_max" "non_voting" "restore" "restore_as" "secret_file" "trust_loopback" "tls_cert" "tls_key" "tls_names" }}
   {{- if or (hasKey $.Values.config .) (hasKey $.Values.voters.config .) (hasKey $.Values.nonVoting.config .) }}
     {{- fail (printf "config.%s cannot be set, because the chart manages it; see values.yaml for voters, shutdown, tls and existingSecret" .) }}
   {{- end }}

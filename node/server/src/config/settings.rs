@@ -35,6 +35,8 @@ pub struct Settings {
     pub bootstrap_expect: u64,
     pub non_voting: bool,
     pub restore: Option<PathBuf>,
+    /// Empty if not given.
+    pub restore_as: String,
     pub labels: BTreeMap<String, String>,
     pub voters_max: String,
     pub dead_after: Duration,

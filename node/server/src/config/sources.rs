@@ -55,7 +55,7 @@ pub enum ConfigError {
 /// Merges and checks all sources.
 pub fn resolve(given: &RawSettings) -> Result<Settings, ConfigError> {
     let mut settings = Settings::default();
-    for key in KEYS {
+    for key in KEYS.iter().filter(|key| !key.default.is_empty()) {
         set_text(&mut settings, key, key.default, || "defaults".into())?;
     }
     if let Some(path) = &given.file {

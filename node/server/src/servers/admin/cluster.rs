@@ -54,7 +54,7 @@ fn problem(
 ) -> String {
     if !raft.has_quorum {
         return format!(
-            "this node cannot reach a quorum: it keeps serving predictions with the routes it knows, and refuses writes. {}. If they are permanently lost, create a new cluster from this node: run `starling cluster backup FILE` here, then `starling serve --restore FILE` with an empty data directory",
+            "this node cannot reach a quorum: it keeps serving predictions with the routes it knows, and refuses writes. {}. If they are permanently lost, create a new cluster from this node: run `starling cluster backup FILE` here, then `starling serve --restore FILE --restore-as replacement` with an empty data directory",
             missing_voters(this_node, raft, live)
         );
     }
