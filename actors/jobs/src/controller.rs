@@ -163,7 +163,9 @@ fn status(
     let resource = &parsed.resource;
     let job = parsed.job.as_ref()?;
     let next = job.schedule.is_some().then(|| cron::due(job, now.wall, now.wall).next);
-    let (state, since, reason) = match (active_run(&parsed.runs), parsed.runs.last()) {
+    // The reason of an earlier model's run may name the paths of another team.
+    let last_run = parsed.runs.last().filter(|last| last.run.is_for_model(&job.model));
+    let (state, since, reason) = match (active_run(&parsed.runs), last_run) {
         (Some(run), _) => {
             // Until all nodes have reported, it is unknown whether any of them may access the job's data.
             let problem = if all_reported { access_problem(workers, job) } else { None };

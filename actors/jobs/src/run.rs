@@ -39,6 +39,10 @@ const STARTED_STREAM_DETAIL: &str = "begun";
 #[serde(rename_all = "camelCase")]
 pub struct Run {
     pub state: RunStage,
+    /// The job's model when the run began, or before that when it was created. It decides which tokens see the run.
+    /// Empty in the runs of earlier releases.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub model: String,
     /// Time for which the run was started, in RFC 3339. Placeholders such as `{date}` refer to it.
     pub at: String,
     /// Whether a schedule or a caller has chosen `at`. A later run for the same time then supersedes this one.
@@ -140,6 +144,11 @@ impl Run {
     /// Time from which the run has been due.
     pub fn due_since(&self) -> &str {
         if self.asked.is_empty() { &self.at } else { &self.asked }
+    }
+
+    /// Whether the run belongs to this model. A run that records no model belongs to its job's current one.
+    pub(super) fn is_for_model(&self, model: &str) -> bool {
+        self.model.is_empty() || self.model == model
     }
 
     /// Where the bad rows can be read; `None` if there are none, or the run is not done.

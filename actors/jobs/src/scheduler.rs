@@ -10,6 +10,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use starling_domain::resources::{DetailUpdate, STATUS_BYTES_MAX};
 use starling_domain::{LogIndex, Resource};
+use starling_resources::document::spec_of;
 use starling_resources::locations::covers;
 
 use super::cron::{self, DueRuns};
@@ -226,7 +227,8 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
     // scheduled run, nor is cancelled by it.
     let active =
         Vec::from_iter(runs.iter().filter(|run| !run.run.state.is_over() && run.run.asked.is_empty()));
-    let mut due = Some(Run { at: format_time(at), is_dated: true, ..Run::default() });
+    let mut due =
+        Some(Run { model: job.model.clone(), at: format_time(at), is_dated: true, ..Run::default() });
 
     // A waiting run will also find the files of later runs, so few need to wait, unless each reads its own period.
     let waiting_max = if job.has_time_placeholder() { DATED_RUNS_WAITING_MAX } else { RUNS_WAITING_MAX };
@@ -247,6 +249,7 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
         let cause = if time == at { "too many runs were waiting" } else { "the cluster was unavailable" };
         Run {
             state: RunStage::Cancelled,
+            model: job.model.clone(),
             at: format_time(time),
             is_dated: true,
             ended: format_time(now.wall),
@@ -274,8 +277,13 @@ fn scheduled_runs(parsed: &ParsedJob, now: SchedulerTime) -> Vec<DetailUpdate> {
 
 /// Creates a run, which waits for a node.
 pub fn new_run(job: &Resource, id: &str, at: Timestamp) -> DetailUpdate {
-    let run = Run { at: format_time(at), ..Run::default() };
+    let run = Run { model: current_model(job), at: format_time(at), ..Run::default() };
     set_detail(job, run_name(id), LogIndex::default(), &run)
+}
+
+/// Empty if the job's document cannot be read.
+pub(super) fn current_model(job: &Resource) -> String {
+    spec_of::<Job>(job).map(|job| job.model).unwrap_or_default()
 }
 
 /// Cancels a run at a user's request.
@@ -300,8 +308,7 @@ pub(super) fn end_run(
 
     // Add the first warning of a part that the run does not have yet. A resumed run may have it from its earlier end.
     let added = stored.parts.values().map(|it| it.part.warning.as_str()).find(|it| !warning.contains(*it));
-    let arithmetic =
-        starling_resources::document::spec_of::<Job>(job).and_then(|job| job.arithmetic_warning());
+    let arithmetic = spec_of::<Job>(job).and_then(|job| job.arithmetic_warning());
     let arithmetic = arithmetic.filter(|it| !warning.contains(*it));
     for added in added.into_iter().chain(arithmetic) {
         warning = if warning.is_empty() { added.to_owned() } else { format!("{warning}. Also, {added}") };
@@ -428,7 +435,7 @@ fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) 
         let state = RunStage::Scoring;
         let started = format_time(now.wall);
         let revision = resource.revision.get();
-        let run = Run { state, started, revision, ..stored.run.clone() };
+        let run = Run { state, model: job.model.clone(), started, revision, ..stored.run.clone() };
         return vec![set_detail(resource, run_name(&stored.id), stored.index, &run)];
     }
 
@@ -559,7 +566,8 @@ fn assign(
             let to = to.filter(|to| to.len() <= OUTPUT_ADDRESS_BYTES_MAX).unwrap_or_default();
             let period = parsed.job.as_ref().map(|job| periods::period_of(job, &run)).unwrap_or_default();
             let state = RunStage::Planning;
-            let run = Run { state, on, version, digest, started, nodes, revision, to, period, ..run };
+            let model = current_model(job);
+            let run = Run { state, model, on, version, digest, started, nodes, revision, to, period, ..run };
             set_detail(job, run_name(&stored.id), stored.index, &run)
         }
         Work::Commit => {

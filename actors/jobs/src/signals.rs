@@ -16,8 +16,10 @@ use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Probe, Read
 
 use super::controller::{knows_locations, worker_nodes};
 use super::protocol::StreamReport;
-use super::run::{Partition, Run, RunStage, TABLE_ORDER_WARNING, active_run, last_scored_run, runs_of};
-use super::scheduler::{WorkerNode, access_problem};
+use super::run::{
+    Partition, Run, RunStage, StoredRun, TABLE_ORDER_WARNING, active_run, last_scored_run, runs_of,
+};
+use super::scheduler::{WorkerNode, access_problem, current_model};
 use super::{Job, cron, periods, progress};
 
 /// Number of failures after which a stream or a run is reported. The first failure is often caused by a lost node.
@@ -44,9 +46,15 @@ fn subject(job: &Resource) -> ObjectRef {
     ObjectRef::from(&job.key)
 }
 
+/// For findings that quote a run's reason, which may name the paths of the team that owns the run's model.
+fn runs_of_current_model(job: &Resource) -> Vec<StoredRun> {
+    let model = current_model(job);
+    runs_of(job).into_iter().filter(|stored| stored.run.is_for_model(&model)).collect()
+}
+
 fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let failed = |job: &Arc<Resource>| {
-        let runs = runs_of(job);
+        let runs = runs_of_current_model(job);
         let ended = Vec::from_iter(
             runs.iter().map(|stored| &stored.run).filter(|run| run.state.is_over() && !run.is_skipped()),
         );
@@ -75,7 +83,7 @@ fn failed_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
 /// Reports batch runs that keep retrying. They count as failed only after their last try, which is minutes later.
 fn retrying_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let retrying = |job: &Arc<Resource>| {
-        let runs = runs_of(job);
+        let runs = runs_of_current_model(job);
         let stored = active_run(&runs)?;
         if spec_of::<Job>(job)?.is_stream() {
             return None;

@@ -173,7 +173,8 @@ fn wanted_run(
     let run_id = run_id.unwrap_or_default().to_owned();
     // `day` is set only if the caller gave a plain date, without a time.
     let day = time.filter(|time| time.len() == "2026-12-26".len()).unwrap_or_default().to_owned();
-    Ok(Run { at: format_time(at), day, is_dated, run_id, asked: format_time(now), ..Run::default() })
+    let model = job.model.clone();
+    Ok(Run { model, at: format_time(at), day, is_dated, run_id, asked: format_time(now), ..Run::default() })
 }
 
 /// Warns if the requested date has no effect on what the job reads, or on which output it replaces.

@@ -7,7 +7,7 @@ use starling_domain::LogIndex;
 use starling_domain::resources::DetailUpdate;
 
 use super::run::{Run, RunStage, StoredRun, next_id, run_name, set_detail};
-use super::scheduler::{ParsedJob, end_run};
+use super::scheduler::{ParsedJob, current_model, end_run};
 use super::{Job, Write};
 
 /// Whether somebody still waits for the output of a run whose job or input has changed.
@@ -43,7 +43,8 @@ pub(super) fn replace(
 ) -> [DetailUpdate; 2] {
     let id = next_id(&parsed.runs, now);
     let Run { at, is_dated, run_id, day, asked: requested, .. } = stored.run.clone();
-    let successor = Run { at, is_dated, run_id, day, asked: requested, ..Run::default() };
+    let model = current_model(&parsed.resource);
+    let successor = Run { model, at, is_dated, run_id, day, asked: requested, ..Run::default() };
     let replaced = StoredRun { run: Run { replaced_by: id.clone(), ..stored.run.clone() }, ..stored.clone() };
     [
         end_run(

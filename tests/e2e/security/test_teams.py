@@ -328,6 +328,42 @@ class Writes(unittest.TestCase):
         self.assertEqual(everything_readable.places_with(r"private\.csv|badRows", found), {})
 
     @pytest.mark.long
+    def test_a_team_that_takes_over_a_job_does_not_see_the_runs_of_its_earlier_model(self):
+        (private := lake / "search/confidential").mkdir(parents=True)
+        (private / "rows.csv").write_text("a\n1\n")
+        job = {"model": "search-rank", "from": private / "rows.csv", "to": f"{private}/out/"}
+        node.apply("Job", "heir-report", job)
+        node.run("job", "run", "heir-report", "--run-id", "confidential-1", "--wait")
+        node.apply("Job", "heir-report", job | {"from": private / "missing.csv"})
+        self.assertNotEqual(node.attempt("job", "run", "heir-report", "--wait").returncode, 0)
+
+        node.serve("heir-model", "v1", sum_of("a"))
+        (lake / "heir").mkdir()
+        (lake / "heir/rows.csv").write_text("a\n1\n")
+        node.apply(
+            "Job", "heir-report", {"model": "heir-model", "from": lake / "heir/rows.csv", "to": f"{lake}/heir/out/"}
+        )
+        node.apply("Team", "heir", {"models": ["heir-*"], "places": [lake / "heir"]})
+        member = create_token("heir", "--role", "deployer", "--team", "heir")
+
+        def readable():
+            found = everything_readable.grpc_responses(
+                node, member, [{"kind": "Job"}, {"kind": "Job", "name": "heir-report"}]
+            )
+            found |= everything_readable.http_responses(node, member, ["/ui/", "/ui/jobs/heir-report"])
+            for command in ["status", "events", "describe job heir-report"]:
+                found[command] = node.attempt(*command.split(), token=member).stdout
+            return found
+
+        self.assertIn("confidential-1", node.run("describe", "job", "heir-report"))
+        self.assertEqual(everything_readable.places_with("confidential", readable()), {})
+        done = node.attempt("job", "run", "heir-report", "--run-id", "inherited-1", "--wait", token=member)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        found = readable()
+        self.assertIn("inherited-1", found["describe job heir-report"])
+        self.assertEqual(everything_readable.places_with("confidential", found), {})
+
+    @pytest.mark.long
     def test_explain_does_not_reveal_the_models_of_another_team(self):
         search = bearer((folder / "search.token").read_text().strip())
         decision = node.post("/v1/models/search-rank:predict", {"a": 1}, search)[1]["x-starling-decision"]

@@ -88,7 +88,7 @@ impl AdminService {
             let key = key(&kind, &name)?;
             let applied = lists::state(node.running()?, stale, timeout).await?;
             let resource = find_visible(&applied.state, &key, &models)?;
-            let view = Scope { state: &applied.state, models: &models }.for_resource(&key, resource.uid);
+            let view = Scope { state: &applied.state, models: &models }.for_current(&key);
             let mut details = details(resource);
             if key.kind.as_str() == Job::NAME {
                 progress::add(node.running()?, resource.uid.get(), &mut details, timeout).await;
@@ -437,7 +437,7 @@ pub(super) fn find_visible<'a>(
     models: &ModelPatterns,
 ) -> Result<&'a Arc<Declared>, Status> {
     let resource = find(state, key)?;
-    let view = Scope { state, models }.for_resource(key, resource.uid);
+    let view = Scope { state, models }.for_current(key);
     if view.access == Access::Nothing {
         return Err(propose_status(&Rejection::UnknownResource(key.clone()).into()));
     }
@@ -462,7 +462,7 @@ fn one_page(
         if declared.key.name.as_str() <= request.after.as_str() {
             continue;
         }
-        let view = Scope { state, models }.for_resource(&declared.key, declared.uid);
+        let view = Scope { state, models }.for_current(&declared.key);
         if view.access == Access::Nothing {
             continue;
         }

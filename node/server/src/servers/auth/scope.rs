@@ -5,8 +5,9 @@ use prometheus::proto::LabelPair;
 use serde_json::Value;
 use starling_connectors::contacts::Contact;
 use starling_control::catalog::{find_kind, subject_of};
-use starling_domain::{LogIndex, ResourceKey, State};
+use starling_domain::{LogIndex, Resource, ResourceKey, State};
 use starling_jobs::Job;
+use starling_jobs::run::{Run, run_name};
 use starling_monitoring::alerts::{self, Alert, ObjectRef, Signal, Silence, Unit};
 use starling_resources::document::spec;
 use starling_resources::tokens::Token;
@@ -16,6 +17,8 @@ use super::auth_context::ModelPatterns;
 
 /// Placeholder for a text that the token may not see.
 const HIDDEN: &str = "(hidden)";
+/// Log index of a view of the current state, which is later than every event.
+const NOW: LogIndex = LogIndex::new(u64::MAX);
 /// Fields of documents, statuses and details that hold names, states and times.
 const NAME_FIELDS: [&str; 16] = [
     "apiVersion",
@@ -85,12 +88,14 @@ pub(crate) struct Scope<'a> {
 pub(crate) struct ResourceView<'a> {
     scope: Scope<'a>,
     pub(crate) access: Access,
-    details: Details,
+    details: Details<'a>,
+    /// Log index of the event that is shown, or [`NOW`].
+    at: LogIndex,
 }
 
 /// Decides the access to the details of a resource's status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Details {
+enum Details<'a> {
     /// The details have the same access rules as the resource.
     Inherited,
     /// Each detail of an alert has the access of the object that it describes.
@@ -99,7 +104,9 @@ enum Details {
     NumbersPerObject,
     /// Like `PerObject`, but the details reveal a model's data, so they are shown in full or not at all.
     DataPerObject,
-    /// No detail is shown. The runs of a deleted job do not record its model.
+    /// Each run of this job, with its partitions, has the access of the model that it records.
+    PerRun(&'a Resource),
+    /// No detail is shown. The partitions of a deleted job do not record its model.
     Hidden,
 }
 
@@ -184,7 +191,28 @@ impl<'a> Scope<'a> {
 
     fn current_view(self, kind: &str, name: &str) -> Option<ResourceView<'a>> {
         let key = ResourceKey { kind: find_kind(kind)?.key().ok()?, name: name.parse().ok()? };
-        Some(self.for_resource(&key, LogIndex::new(u64::MAX)))
+        Some(self.for_current(&key))
+    }
+
+    /// The job that `object_name`, the text of an [`ObjectRef`], refers to.
+    fn job(self, object_name: &str) -> Option<&'a Resource> {
+        let name = object_name.strip_prefix("job/")?.parse().ok()?;
+        Some(self.state.resources.get(&ResourceKey { kind: Job::NAME.parse().ok()?, name })?.as_ref())
+    }
+
+    /// The highest access that the model of a run allows to a detail of `job`. If the model cannot be determined, as
+    /// for the partitions of an expired run or the topic that a stream has read, the detail is hidden.
+    fn for_run(self, job: &Resource, about: &str, json: &str) -> Access {
+        let run = match about.split([' ', '/']).collect::<Vec<_>>()[..] {
+            ["run", _] => Some(json),
+            ["part", id, _] => job.details.get(run_name(id).as_str()).map(|run| &*run.text),
+            _ => None,
+        };
+        match run.and_then(|run| serde_json::from_str::<Run>(run).ok()) {
+            Some(run) if run.model.is_empty() => Access::All,
+            Some(run) => self.for_subject(Some(Subject::Models(vec![run.model]))),
+            None => Access::Nothing,
+        }
     }
 
     /// `object_name` is the text of an [`ObjectRef`].
@@ -209,10 +237,10 @@ impl<'a> Scope<'a> {
     pub(crate) fn for_document(self, key: &ResourceKey, document: Option<&str>) -> ResourceView<'a> {
         let access = self.for_declared(key, document);
         if key.kind.as_str() == Job::NAME && document.is_none() && self.models.teams().is_some() {
-            return ResourceView { scope: self, access, details: Details::Hidden };
+            return ResourceView { scope: self, access, details: Details::Hidden, at: NOW };
         }
         if self.models.are_all() || key.kind.as_str() != Alert::NAME {
-            return ResourceView { scope: self, access, details: Details::Inherited };
+            return ResourceView { scope: self, access, details: Details::Inherited, at: NOW };
         }
 
         let details = match document.and_then(|document| alerts::condition_of(document).ok()) {
@@ -221,14 +249,24 @@ impl<'a> Scope<'a> {
             Some(condition) if condition.signal.unit() != Unit::Fact => Details::NumbersPerObject,
             _ => Details::PerObject,
         };
-        ResourceView { scope: self, access, details }
+        ResourceView { scope: self, access, details, at: NOW }
     }
 
     /// Returns the view of the resource that had this key at the Raft log index `at`. A resource that was created later
     /// (its `uid` is the index of its creation) is ignored, because it may belong to another team.
     pub(crate) fn for_resource(self, key: &ResourceKey, at: LogIndex) -> ResourceView<'a> {
         let resource = self.state.resources.get(key).filter(|resource| resource.uid <= at);
-        self.for_document(key, resource.map(|resource| &*resource.document))
+        let view = self.for_document(key, resource.map(|resource| &*resource.document));
+        let details = match resource {
+            Some(job) if key.kind.as_str() == Job::NAME && !self.models.are_all() => Details::PerRun(job),
+            _ => view.details,
+        };
+        ResourceView { details, at, ..view }
+    }
+
+    /// Returns the view of the resource that has this key now.
+    pub(crate) fn for_current(self, key: &ResourceKey) -> ResourceView<'a> {
+        self.for_resource(key, NOW)
     }
 
     /// Whether a metric series is shown: it must be about one of the token's models, or its labels hold only names.
@@ -249,7 +287,7 @@ impl<'a> Scope<'a> {
     /// Whether the value of a signal, or the state of an alert, is shown for the object `about`.
     fn shows_value(self, about: &str, signal: Option<&str>, alert: Option<&str>) -> bool {
         if let Some(alert) = alert.and_then(|name| self.current_view(Alert::NAME, name)) {
-            return alert.for_detail(about) > Access::Nothing;
+            return alert.for_detail(about, "") > Access::Nothing;
         }
         let is_data = Signal::ALL.iter().any(|known| known.is_model_data() && Some(known.name()) == signal);
         self.for_object(about) >= if is_data { Access::All } else { Access::NamesAndNumbers }
@@ -262,18 +300,29 @@ impl ResourceView<'_> {
     }
 
     pub(crate) fn status(&self, json: &str) -> String {
-        if self.access == Access::All { json.to_owned() } else { names_and_numbers(json) }
+        // An earlier document of a job may have had another model, and the status quotes the reason of its run.
+        let is_outdated = matches!(self.details, Details::PerRun(job) if self.at < job.revision);
+        if self.access == Access::All && !is_outdated { json.to_owned() } else { names_and_numbers(json) }
     }
 
-    /// The access to the detail with the name `about`. The details of an alert are named after their objects.
-    pub(crate) fn for_detail(&self, about: &str) -> Access {
+    /// The access to the detail with the name `about` and the text `json`. The details of an alert are named
+    /// after their objects.
+    pub(crate) fn for_detail(&self, about: &str, json: &str) -> Access {
         if self.details == Details::Hidden {
             return Access::Nothing;
         }
         if self.details == Details::Inherited || self.access == Access::Nothing {
             return self.access;
         }
-        let access = self.scope.for_object(about);
+        if let Details::PerRun(job) = self.details {
+            return self.access.min(self.scope.for_run(job, about, json));
+        }
+
+        let mut access = self.scope.for_object(about);
+        // Like an outdated status, an alert about a job quotes the reason of a run.
+        if self.scope.job(about).is_some_and(|job| self.at < job.revision) {
+            access = access.min(Access::Document);
+        }
         if self.details == Details::DataPerObject && access < Access::All { Access::Nothing } else { access }
     }
 
@@ -282,7 +331,7 @@ impl ResourceView<'_> {
         if about.starts_with('.') {
             return None;
         }
-        match self.for_detail(about) {
+        match self.for_detail(about, json) {
             Access::Nothing => None,
             Access::All => Some(json.to_owned()),
             _ if self.details == Details::NumbersPerObject => Some(json.to_owned()),

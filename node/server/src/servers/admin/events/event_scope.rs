@@ -36,7 +36,8 @@ pub(super) fn cut(event: &mut Event, at: LogIndex, scope: Scope<'_>) -> bool {
             details.retain_mut(|update| {
                 let view = scope.for_resource(&update.key, at);
                 let text = view.detail(&update.about, &update.text);
-                let stays = text.is_some() && view.for_detail(&update.about) >= Access::Document;
+                let stays =
+                    text.is_some() && view.for_detail(&update.about, &update.text) >= Access::Document;
                 update.text = text.map(Arc::from).unwrap_or_default();
                 stays
             });
