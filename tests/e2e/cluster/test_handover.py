@@ -322,7 +322,7 @@ class CopiesDuringErasure(Cluster):
 
     def test_an_id_that_no_logged_prediction_has_is_erased_from_a_new_copy_too(self):
         # Only the recent predictions in each node's memory have the parameter, and lead to the labels.
-        self.holder.apply("Model", "m", LOGGED | {"capture": {"drop": ["customer"]}})
+        self.holder.apply("Model", "m", LOGGED | {"capture": {"drop": ["customer?"]}})
         inputs = [{"name": "x", "datatype": "FP64", "shape": [1], "data": [1]}]
         for node in (self.slow, self.owner):
             self.log_on(node)

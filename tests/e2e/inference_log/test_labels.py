@@ -326,7 +326,7 @@ class BatchPredictionsTest(unittest.TestCase):
             return attempt("job", "run", "nightly", "--wait")
 
         self.assertIn("model 'batch' has no inference log", run(capture=True).stderr)
-        apply("Capture", "batch", {"drop": ["SSN", "same"], "hash": ["customer"]})
+        apply("Capture", "batch", {"drop": ["SSN", "same"], "hash": ["customer?"]})
         self.assertIn("done, 40 rows", run().stdout)
         self.assertIn("done, 40 rows", run(capture=True).stdout)
         node.run("delete", "job", "nightly")
@@ -343,7 +343,7 @@ class BatchPredictionsTest(unittest.TestCase):
         self.assertIn("1 row", node.run("forget", "batch", "--where", "kept.customer = 'c7'"))
 
         # A dropped column must not reach the log inside another input.
-        apply("Capture", "batch", {"sample": "50%", "drop": ["ssn", "same", "a"]})
+        apply("Capture", "batch", {"sample": "50%", "drop": ["ssn", "same", "a?"]})
         self.assertIn("done, 40 rows", run(capture=True).stdout)
         counts = query("SELECT count(*), count(inputs.pair) FROM batch GROUP BY parameters.run ORDER BY min(time)")
         self.assertEqual(counts[0], "39,39")

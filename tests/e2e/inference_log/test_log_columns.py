@@ -194,7 +194,7 @@ class LogNames(unittest.TestCase):
         none = self.node.attempt("compare", "scale", "v1", "v2", "--trust-code", "--where", "inputs.x < 0")
         self.assertEqual((none.returncode, "no rows were compared" in none.stderr), (1, True), none.stderr)
 
-        self.node.apply("Capture", "scale", {"drop": ["factor"]})
+        self.node.apply("Capture", "scale", {"drop": ["factor?"]})
         refused = self.node.attempt("compare", "scale", "v1", "v2", "--trust-code")
         self.assertNotEqual(refused.returncode, 0)
         self.assertIn("'factor'", refused.stderr)

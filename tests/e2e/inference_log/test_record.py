@@ -119,7 +119,7 @@ class Record(unittest.TestCase):
         self.assertEqual(self.query("SELECT count(*) AS count FROM shadows"), [{"count": 0}])
 
     def test_what_may_not_be_written_down_is_nowhere_on_the_disk(self):
-        self.declare("{ drop: [ssn, output_label], hash: [customer], key: hash }")
+        self.declare('{ drop: ["ssn?", output_label], hash: ["customer?"], key: hash }')
         self.ask(3, parameters={"ssn": "078-05-1120", "customer": "Grace Hopper"}, headers={"x-starling-key": "ada@example.com"})
         rows = self.query("SELECT key, parameters.customer AS customer FROM digits")
         self.assertEqual(len({(row["key"], row["customer"]) for row in rows}), 1)
@@ -453,7 +453,7 @@ class Cluster(unittest.TestCase):
             self.addCleanup(nodes[0].stop)
             nodes.append(Node("--record-interval", "1h", "--join", nodes[0].peer))
             self.addCleanup(nodes[1].stop)
-            nodes[0].run("apply", "-f", manifest(folder, "{ hash: [account] }"), "--wait")
+            nodes[0].run("apply", "-f", manifest(folder, '{ hash: ["account?"] }'), "--wait")
             request = {"inputs": [{"name": "pixels", "datatype": "FP32", "shape": [1, 64], "data": [8.0] * 64}]}
 
             def ask(node, **parameters):
@@ -569,9 +569,62 @@ class TypesAndNames(unittest.TestCase):
         self.assertNotIn("078-05-1120", json.dumps(row))
         self.assertEqual((row["inputs"], len(row["outputs"]["seen"])), ({"customer": "ada"}, 30))
         for said in (self.capture("people", spec, "--dry-run"), self.capture("people", spec), self.node.run("describe", "model", "people")):
-            self.assertIn("`drop: [custmer]` fits no input or output of model people", said)
+            self.assertIn("`drop: [custmer]` fits no field", said)
             self.assertIn("did you mean 'customer'?", said)
             self.assertNotIn("SSN]`", said)
+
+        def findings():
+            return [finding["signal"] for finding in json.loads(self.node.attempt("status", "-o", "json").stdout)["findings"]]
+
+        self.assertIn("captureNameMisspelt", findings())
+        self.capture("people", {"drop": ["SSN", "customer"]})
+        self.assertNotIn("captureNameMisspelt", findings())
+
+    def apply_model(self, name, spec, *flags, others=()):
+        documents = [*others, ("Model", name, spec)]
+        manifests = [{"apiVersion": "starling/v1", "kind": kind, "metadata": {"name": name}, "spec": spec} for kind, name, spec in documents]
+        return self.node.attempt("apply", "-f", "-", *flags, text="\n---\n".join(map(json.dumps, manifests)))
+
+    def version(self, label, *inputs, shape=(-1,), **settings):
+        path = Path(self.folder.name) / f"{label}.onnx"
+        path.write_bytes(onnx_file.identity([(name, f"out{number}", "FP32", list(shape)) for number, name in enumerate(inputs)]))
+        return {label: {"artifact": str(path), **settings}}
+
+    def assert_applied(self, done):
+        self.assertEqual(done.returncode, 0, done.stderr)
+
+    def assert_refused(self, done, *texts):
+        self.assertEqual(done.returncode, 2, done.stderr)
+        for text in texts:
+            self.assertIn(text, " ".join(done.stderr.split()))
+
+    def test_apply_refuses_a_name_that_fits_no_field(self):
+        spec = {"versions": self.version("v1", "income", "address.zip"), "capture": {"drop": ["incom"]}}
+        # The first attempt uploads the version, and the others find it.
+        for flags in ([], [], ["--dry-run"]):
+            self.assert_refused(self.apply_model("loans", spec, *flags), "address.zip, income", "did you mean 'income'?", '"incom?"')
+        self.assert_refused(self.apply_model("loans", {"capture": {"hash": ["zip"]}}), "does not cover 'address.zip'")
+        self.assertNotIn("loans", self.node.run("get", "captures"))
+        self.assert_applied(self.apply_model("loans", {"capture": {"drop": ["income", "incom?"], "hash": ["address"]}}))
+
+    def test_a_name_is_checked_against_a_new_version_before_it_gets_traffic(self):
+        self.assert_applied(self.apply_model("loans", {"versions": self.version("v1", "age"), "capture": {"drop": ["age"]}}))
+        routes = self.node.run("get", "routes", "-o", "json")
+        spec = {"versions": self.version("v2", "age", "income"), "route": {"v2": "100%"}}
+        for _ in range(2):
+            self.assert_refused(self.apply_model("loans", spec | {"capture": {"drop": ["age", "incom"]}}, "--force"), "'income'?")
+            self.assertEqual(self.node.run("get", "routes", "-o", "json"), routes)
+            self.assertNotIn("incom", self.node.run("get", "captures", "-o", "json"))
+        self.assert_applied(self.apply_model("loans", spec | {"capture": {"drop": ["age", "income"]}}, "--force"))
+
+    def test_a_column_a_lookups_key_and_a_pass_through_field_of_the_same_manifest_are_fields(self):
+        lookup = ("Lookup", "store", {"redis": {"url": {"env": "UNSET_STORE_URL"}, "key": "customer:{customer_id}"}})
+        spec = {"versions": self.version("v1", "x", shape=(-1, 2), columns=["age", "income"]), "passThrough": ["order"]}
+        spec |= {"inputs": {"age": {"lookup": "store"}}, "capture": {"drop": ["income", "x"], "hash": ["customer_id", "order"]}}
+        for flags in (["--dry-run"], []):
+            done = self.apply_model("loans", spec, *flags, others=[lookup])
+            self.assert_applied(done)
+            self.assertNotIn("fits no field", done.stderr)
 
     def test_new_rare_categories_are_no_drift_between_periods(self):
         names, random = [f"c{number}" for number in range(10)], np.random.default_rng(1)

@@ -422,7 +422,7 @@ class PassThrough(unittest.TestCase):
     def test_fields_are_logged_apart_from_the_inputs_under_the_same_rules(self):
         capture = {"drop": ["SSN"], "hash": ["email"]}
         said = create("logged", {"v1": OLD, "v2": OLD}, passThrough=["id", "email", "ssn", "shop"], capture=capture)
-        self.assertNotIn("fits no input", said)
+        self.assertNotIn("fits no field", said)
         extra = {"id": ["a", "b"], "email": ["x@example.org"] * 2, "ssn": ["1", "2"], "shop": "north"}
         status, outputs = predict(first, "logged", {"age": [1, 2], "income": [1, 1], **extra})
         self.assertEqual((status, outputs), (200, {"score": [2, 3], **extra, "shop": ["north"]}))

@@ -150,7 +150,7 @@ class Messages(unittest.TestCase):
     def test_an_input_that_is_mapped_from_a_dropped_or_hashed_field_is_not_logged(self):
         inputs = [("a", "y", "FP32", [-1]), ("b", "z", "BYTES", [-1]), ("c", "w", "FP32", [-1])]
         node.serve("mapped", "v1", identity(inputs))
-        node.apply("Model", "mapped", {"capture": {"drop": ["ssn", "y", "z"], "hash": ["email"]}})
+        node.apply("Model", "mapped", {"capture": {"drop": ["ssn?", "y", "z"], "hash": ["email?"]}})
         lines = Lines(self, "mapped", "--map", "ssn=a", "--map", "email=b", "--map", "age=c")
         for count in (1, 40):
             lines.score([{"ssn": 123456, "email": "ann@example.com", "age": 41}] * count)

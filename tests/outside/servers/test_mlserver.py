@@ -462,7 +462,7 @@ class Callers(unittest.TestCase):
         target = start_node()
         import_into(target, "slope")
         shadow = {"version": "version-2", "comparison": {"tolerance": {}}}
-        target.apply("Model", "slope", {"capture": {"drop": ["secret", "width", "predict"]}, "shadows": [shadow]})
+        target.apply("Model", "slope", {"capture": {"drop": ["secret?", "width?", "predict?"]}, "shadows": [shadow]})
         marked = numpy.full((1, 3), 73519.0)
 
         def is_logged():

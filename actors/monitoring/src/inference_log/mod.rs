@@ -35,6 +35,7 @@ mod resolved_rules;
 pub mod stores;
 mod table_choice;
 mod table_writer;
+pub mod unmatched_names;
 mod upkeep;
 pub mod worker_protocol;
 

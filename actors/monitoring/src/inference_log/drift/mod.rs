@@ -123,6 +123,8 @@ impl Monitored for Capture {
         (Signal::Drift, |cluster| readings(cluster, column_drift_reading)),
         (Signal::PredictionDrift, |cluster| readings(cluster, prediction_drift_reading)),
     ];
+    const FINDINGS: &'static [(&'static str, Probe)] =
+        &[("captureNameMisspelt", super::unmatched_names::misspelt_names)];
 }
 
 /// Returns the drift of each model, from the reports of the nodes. A reading has no value if the drift is unknown.

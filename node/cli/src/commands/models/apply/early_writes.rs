@@ -109,7 +109,7 @@ impl EarlierDocuments {
 }
 
 /// Restores the `earlier` document, if the manifests have changed it.
-async fn take_back(
+pub(super) async fn take_back(
     server: &str,
     declared: &[Document],
     kind: &str,

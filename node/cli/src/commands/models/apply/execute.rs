@@ -13,6 +13,7 @@ use starling_resources::duration::from_millis;
 use starling_resources::percent::Percent;
 
 use super::super::model;
+use super::captured_names::NameCheck;
 use super::manifest::ModelManifest;
 use super::plan::{ApplyPlan, ApplyStep};
 use super::{ApplyArgs, diff};
@@ -25,10 +26,15 @@ pub async fn execute(
     client: &mut AdminClient<Channel>,
     manifest: &ModelManifest,
     plan: &ApplyPlan,
+    names: &NameCheck<'_>,
     args: &ApplyArgs,
 ) -> Result<(), CliError> {
     let timeout = args.timeout;
     let name = &manifest.name;
+    let pushed = plan.steps.iter().rev().find_map(|step| match step {
+        ApplyStep::Push { label, .. } => Some(label),
+        _ => None,
+    });
     for step in &plan.steps {
         match step {
             ApplyStep::Push { position, label } => {
@@ -36,6 +42,9 @@ pub async fn execute(
                 let response =
                     model::upload(client, name, label, desired.settings, &desired.artifact).await?;
                 output::print_done(&format!("model {name}: pushed {label} (ordinal {})", response.ordinal))?;
+                if pushed == Some(label) {
+                    names.after_pushes(client, name, label, timeout).await?;
+                }
             }
             ApplyStep::SetPlacement { replicas, idle_millis } => {
                 let request = SetPlacementRequest {
@@ -72,10 +81,6 @@ pub async fn execute(
         }
     }
 
-    let pushed = plan.steps.iter().rev().find_map(|step| match step {
-        ApplyStep::Push { label, .. } => Some(label),
-        _ => None,
-    });
     if let Some(label) = pushed
         && manifest.route.is_none()
     {

@@ -38,6 +38,7 @@ use starling_resources::{Document, Kind};
 use starling_rollouts::manifest::rollout::{self, RolloutForm, RolloutManifest};
 use starling_rollouts::manifest::{comparison, conditions, envelope, fence, reader, values};
 
+use self::captured_names::NameCheck;
 use self::early_writes::EarlierDocuments;
 use self::manifest::{ModelManifest, ParsedManifest};
 use self::model::ModelForm;
@@ -229,12 +230,14 @@ async fn apply(
     let captures = documents::stored(server, &declared, Capture::NAME).await?;
     let steps = order::steps(&declared, &stored, &captures, plans.len()).map_err(CliError::No)?;
     let unknown_lookup = lookups::unknown_lookup(server, &declared, &stored).await?;
+    let names = NameCheck::new(server, &declared, &captures);
+    names.before_writes(&mut client, &plans).await?;
     if args.dry_run {
         if let Some(reason) = unknown_lookup {
             return Err(CliError::No(reason));
         }
         show_steps(server, &steps, &plans).await?;
-        captured_names::warn(&mut client, &declared).await?;
+        names.warn(&mut client).await;
         rollouts::dry_run(server, &rollouts, false).await?;
         return unknown_contacts::warn(server, &declared, &rollouts).await;
     }
@@ -250,7 +253,7 @@ async fn apply(
             Step::Write(documents) => documents::apply(server, documents, false).await?,
             Step::Model(index) => {
                 let (manifest, current, plan) = &plans[*index];
-                if let Err(error) = execute::execute(&mut client, manifest, plan, &args).await {
+                if let Err(error) = execute::execute(&mut client, manifest, plan, &names, &args).await {
                     earlier.restore(server, &declared, &plans[*index..]).await;
                     return Err(error);
                 }
@@ -269,7 +272,7 @@ async fn apply(
     earlier.wait_for_envs(server, &declared, &plans, args.timeout).await?;
     quality::show_meanings(server, &declared).await;
     lookups::warn(&mut client, &declared).await;
-    captured_names::warn(&mut client, &declared).await?;
+    names.warn(&mut client).await;
     unknown_contacts::warn(server, &declared, &rollouts).await?;
     crate::commands::monitoring::alert::warn_about(server, &declared).await?;
 

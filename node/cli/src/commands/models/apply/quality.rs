@@ -65,7 +65,10 @@ pub async fn show_meanings(server: &str, declared: &[Document]) {
 }
 
 /// Returns the documents of a kind that the cluster will have, by name.
-async fn after_apply<K: Kind>(server: &str, documents: &[Document]) -> Result<BTreeMap<String, K>, CliError> {
+pub(super) async fn after_apply<K: Kind>(
+    server: &str,
+    documents: &[Document],
+) -> Result<BTreeMap<String, K>, CliError> {
     let known = all(&mut resources(server).await?, K::NAME.to_owned(), false).await?;
     let known = known.iter().map(|resource| (resource.name.as_str(), resource.document.as_str()));
     let declared = documents.iter().filter(|document| document.key.kind.as_str() == K::NAME);

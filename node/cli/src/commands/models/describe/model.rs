@@ -7,13 +7,14 @@ use starling_api::client::credentials::UserAuth;
 use starling_api::example_request::{Example, SnippetTarget, Snippets, offered_fields, tensor};
 use starling_api::{rollback, route_text, version_settings};
 use starling_engine::outputs::output_classes;
-use starling_monitoring::inference_log::Capture;
+use starling_monitoring::inference_log::{Capture, unmatched_names};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{
     GetResourceRequest, ListErrorsRequest, ListRequest, Model, Node, Origin, RequestError, SeriesResponse,
     Tensor, Version,
 };
 use starling_resources::Kind;
+use starling_resources::document::spec;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
 
 use super::super::get::{percent, placement};
@@ -177,14 +178,11 @@ async fn unknown_field_warnings(server: &str, model: &Model) -> Vec<String> {
     let request =
         GetResourceRequest { kind: Capture::NAME.to_owned(), name: model.name.clone(), stale: false };
     let Ok(mut client) = resources(server).await else { return Vec::new() };
-    match client.get_resource(request).await {
-        Ok(capture) => {
-            let Ok(mut client) = admin(server).await else { return Vec::new() };
-            let fields = captured_names::request_fields(&mut client, &model.name).await;
-            captured_names::unknown(&capture.into_inner().document, model, &fields)
-        }
-        Err(_) => Vec::new(),
-    }
+    let Ok(stored) = client.get_resource(request).await else { return Vec::new() };
+    let Some(capture) = spec::<Capture>(&stored.into_inner().document) else { return Vec::new() };
+    let Ok(mut client) = admin(server).await else { return Vec::new() };
+    let Ok(Some(fields)) = captured_names::fields(&mut client, model).await else { return Vec::new() };
+    unmatched_names::problems(&capture, &fields).into_iter().map(|problem| problem.description).collect()
 }
 
 /// Returns the version that gets the most requests, or the newest if none gets any.
