@@ -10,6 +10,7 @@ pub mod clock;
 pub mod cluster;
 pub mod codec;
 pub mod decision;
+pub mod facts;
 pub mod handover;
 pub mod identifiers;
 pub mod members;

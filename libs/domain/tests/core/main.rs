@@ -8,6 +8,7 @@ mod column_orders;
 mod contracts;
 mod decisions;
 mod envelopes;
+mod facts;
 mod fences;
 mod folding;
 mod golden;
