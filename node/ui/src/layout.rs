@@ -88,9 +88,9 @@ fn bottom(view: &PageContext) -> Markup {
             @if view.role > Role::Anyone {
                 (times(view))
                 (colours(view))
-                @if view.has_session {
+                @if view.has_session && !view.has_token {
                     form method="post" action=(view.link(&["sign-out"])) { button { "Sign out" } }
-                } @else {
+                } @else if !view.has_token {
                     a href=(format!("{}?back={}", view.link(&["sign-in"]), encoded(&view.here))) { "Sign in" }
                 }
             }

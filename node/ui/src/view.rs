@@ -4,6 +4,7 @@ use std::fmt::Write;
 
 use axum::extract::Query;
 use http::Request;
+use http::header::AUTHORIZATION;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use maud::{Markup, html};
@@ -24,6 +25,8 @@ pub(crate) struct PageContext {
     pub(crate) role: Role,
     /// Whether a cookie identifies the user, so that they can sign out.
     pub(crate) has_session: bool,
+    /// Whether each request brings a token, as through `starling ui`, so that the user can neither sign in nor out.
+    pub(crate) has_token: bool,
     /// Scheme, host and port at which the browser reaches this node.
     pub(crate) origin: String,
     /// Path below `/ui/`, as it appears in the address.
@@ -54,6 +57,10 @@ impl PageContext {
             who: who.unwrap_or_default(),
             role,
             has_session: role > Role::Anyone && session::has_session_cookie(headers),
+            // A password is for a proxy in between, whose users still sign in.
+            has_token: headers
+                .get(AUTHORIZATION)
+                .is_some_and(|value| !value.as_bytes().starts_with(b"Basic ")),
             origin: origin(request),
             path: below(uri.path()),
             here: uri.path_and_query().map(|here| below(here.as_str())).unwrap_or_default(),

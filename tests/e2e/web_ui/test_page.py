@@ -12,6 +12,7 @@ import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 from urllib.parse import quote
 
 from playwright.sync_api import expect
@@ -283,6 +284,65 @@ class Pages(unittest.TestCase):
         self.assertIn("/ui/models?filter=et", page.url)
         nodes[0].run("delete", "token", "gone")
         expect(page.get_by_label("Token")).to_be_visible()
+
+    def session(self, node):
+        """Signs in as a viewer, and returns the header with the cookie."""
+        form = {"Content-Type": "application/x-www-form-urlencoded", "Origin": f"http://{node.rest}"}
+        _, headers = self.send(node, "POST", "/ui/sign-in", form, f"token={tokens['viewer']}")[:2]
+        return {"Cookie": headers["Set-Cookie"].partition(";")[0]}
+
+    def send(self, node, method, path, headers, body=None):
+        """Follows no redirect."""
+        connection = http.client.HTTPConnection(node.rest, timeout=HANG_SECONDS)
+        self.addCleanup(connection.close)
+        connection.request(method, path, body, headers)
+        response = connection.getresponse()
+        return response.status, response.headers, response.read()
+
+    def sign_out(self, node, session):
+        return self.send(node, "POST", "/ui/sign-out", session | {"Origin": f"http://{node.rest}"})
+
+    def is_signed_in(self, node, session):
+        # Without a session, the first two nodes show the page to the user `local`.
+        return b"token viewer" in self.send(node, "GET", "/ui/models", session)[2]
+
+    def test_signing_out_ends_only_that_session_on_every_node(self):
+        page, other = self.visit(role="viewer"), self.session(nodes[0])
+        expect(page.locator(".who")).to_contain_text("viewer")
+        saved = {"Cookie": "; ".join(f"{cookie['name']}={cookie['value']}" for cookie in page.context.cookies())}
+        self.assertEqual([self.is_signed_in(node, saved) for node in nodes], [True] * 3)
+        page.get_by_role("button", name="Sign out").click()
+        expect(page.get_by_role("link", name="Sign in")).to_be_visible()
+        again = self.session(nodes[0])
+        for node in nodes:
+            eventually("the saved cookie is refused", lambda: not self.is_signed_in(node, saved))
+            self.assertEqual([self.is_signed_in(node, session) for session in (other, again)], [True, True])
+
+        with_token = self.send(nodes[2], "GET", "/ui/models", {"Authorization": f"Bearer {tokens['viewer']}"})[2]
+        self.assertIn(b"token viewer", with_token)
+        self.assertNotRegex(with_token, b"Sign (in|out)")
+
+    def test_signing_out_outlasts_a_restart_and_needs_a_quorum(self):
+        first = Node("--admin-timeout", "2s")
+        self.addCleanup(first.stop)
+        with mock.patch.dict(tokens, viewer=first.run("token", "create", "viewer", "--role", "viewer").strip()):
+            ended, kept = self.session(first), self.session(first)
+        self.assertEqual(self.sign_out(first, ended)[0], 303)
+        first.end()
+        first.start_again()
+        eventually("the other session is accepted", lambda: self.is_signed_in(first, kept))
+        self.assertFalse(self.is_signed_in(first, ended))
+
+        others = [Node("--join", first.peer) for _ in range(2)]
+        for other in others:
+            self.addCleanup(other.stop)
+        eventually("all vote", lambda: "learner" not in first.run("get", "nodes"))
+        for other in others:
+            other.kill()
+        status, headers, body = self.sign_out(first, kept)
+        first.kill()
+        self.assertEqual((status, "Max-Age=0" in headers["Set-Cookie"]), (503, True))
+        self.assertIn(b"the session has not ended", body)
 
     def test_a_proxy_may_put_the_pages_under_any_path(self):
         with socket.create_server(("127.0.0.1", 0)) as free:

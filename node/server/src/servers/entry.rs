@@ -251,7 +251,8 @@ impl PortEntry {
         request: &mut Request<RequestBody>,
         min_role: Role,
     ) -> Result<AuthContext, AuthError> {
-        let (auth, role) = self.node.security.visitor(peer, request, min_role)?;
+        let state = self.node.running().ok().map(|running| running.consensus.applied().state);
+        let (auth, role) = self.node.security.visitor(peer, request, min_role, state.as_deref())?;
         let auth = AuthContext { role, ..auth };
         request.extensions_mut().insert(auth.clone());
         request.extensions_mut().insert(role);

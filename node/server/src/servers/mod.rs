@@ -32,6 +32,7 @@ pub use node::Node;
 pub use self::auth::auth_context::{AuthContext, ModelPatterns};
 pub use self::auth::endpoints::{least_role, rest_paths};
 pub use self::auth::security::{AuthError, Peer, Security};
+pub use self::auth::sign_outs::sign_out;
 pub(crate) use self::transport::answer_backpressure::{ResponseBudget, SentBody, UnsentResponses};
 pub(crate) use self::transport::answer_body::ResponseBody;
 pub use self::transport::large_messages::{LargeMessageThreads, runtime as large_message_runtime};

@@ -10,7 +10,7 @@ use http::{HeaderMap, StatusCode, header};
 use maud::{Markup, html};
 use serde::Deserialize;
 use starling_server::servers::auth::session;
-use starling_server::servers::{self, Node, Peer};
+use starling_server::servers::{self, AuthContext, Node, Peer};
 
 use crate::frame::PageRequest;
 use crate::layout;
@@ -77,13 +77,31 @@ pub(crate) async fn sign_in(
     }
 }
 
-/// Sets the session cookie to `sealed` and redirects. An empty value signs the user out.
+/// Sets the session cookie to `sealed` and redirects. An empty value deletes the cookie.
 fn signed_in(sealed: &str, peer: &Peer, back: &str) -> Response {
     ([(header::SET_COOKIE, session::set(sealed, peer.is_private()))], back_to(back)).into_response()
 }
 
-pub(crate) async fn sign_out(Extension(peer): Extension<Peer>) -> Response {
-    signed_in("", &peer, "")
+pub(crate) async fn sign_out(
+    State(node): State<Arc<Node>>,
+    page_request: PageRequest,
+    Extension(peer): Extension<Peer>,
+    Extension(auth): Extension<AuthContext>,
+    headers: HeaderMap,
+) -> Response {
+    let Err(error) = servers::sign_out(&node, &peer, &headers, &auth.principal).await else {
+        return signed_in("", &peer, "");
+    };
+
+    let text = format!(
+        "This browser is signed out, but the session has not ended, so a copy of its cookie works until it expires: {}",
+        error.message()
+    );
+    let status = StatusCode::SERVICE_UNAVAILABLE;
+    let mut view = page_request.view;
+    view.has_session = false;
+    let cookie = [(header::SET_COOKIE, session::set("", peer.is_private()))];
+    (status, cookie, layout::problem(&view, status, &text, false)).into_response()
 }
 
 pub(crate) async fn prefer(Form(Preference { back, times, colours }): Form<Preference>) -> Response {

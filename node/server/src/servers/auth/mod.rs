@@ -12,6 +12,7 @@ pub(crate) mod scope;
 pub(crate) mod security;
 pub mod session;
 pub(crate) mod sign_in_codes;
+pub(crate) mod sign_outs;
 pub(crate) mod signed;
 mod socket_owner;
 mod tokens;

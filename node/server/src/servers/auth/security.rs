@@ -13,11 +13,12 @@ use http::header::{AUTHORIZATION, FORWARDED, HOST, ORIGIN, USER_AGENT, VIA};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, Method, Request, Version};
 use jsonwebtoken::get_current_timestamp;
-use starling_domain::Principal;
+use starling_domain::{Principal, State};
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::secret::ClusterSecret;
 use starling_resources::tokens::{self, Role};
 use tonic::{Code, Status};
+use uuid::Uuid;
 
 use super::auth_context::{AuthContext, ModelPatterns};
 use super::code_permission::{self, CodePermission, RequestOrigin};
@@ -26,6 +27,7 @@ use super::endpoints::is_page;
 use super::group_rights;
 use super::jwt::{self, Provider, VerifiedToken, parse_role};
 use super::session::{self, Session, SessionUser, Sessions};
+use super::sign_outs;
 use super::socket_owner::{self, SocketOwner};
 use super::tokens::{RateLimit, TokenCache};
 use crate::config::Settings;
@@ -277,12 +279,13 @@ impl Security {
     }
 
     /// Identifies a user of the web UI by session cookie, token or address. Returns the role that determines the
-    /// page's content.
+    /// page's content. `state` has the sessions that have ended, and is `None` while the node starts.
     pub(crate) fn visitor<B>(
         &self,
         peer: &Peer,
         request: &Request<B>,
         least: Role,
+        state: Option<&State>,
     ) -> Result<(AuthContext, Role), AuthError> {
         if !request.method().is_safe() && !is_same_origin_form(request) {
             return Err(AuthError::OtherSite);
@@ -291,7 +294,7 @@ impl Security {
             return Ok((AuthContext::unrestricted(Principal::anonymous()), Role::Anyone));
         }
         self.check_transport(peer)?;
-        if let Some(known) = self.by_session(peer, request.headers()) {
+        if let Some(known) = self.by_session(peer, request.headers(), state) {
             return known;
         }
         let (auth, role) = self.identify(peer, request)?;
@@ -303,6 +306,7 @@ impl Security {
     pub(crate) fn sign_in(&self, peer: &Peer, token: &str) -> Result<String, AuthError> {
         self.check_transport(peer)?;
         let latest_expiry = get_current_timestamp() + session::TTL.as_secs();
+        let id = Uuid::now_v7().simple().to_string();
         let session = match &self.provider {
             Some(provider) if !token.starts_with(tokens::PREFIX) => {
                 let VerifiedToken { auth, role, groups, ends_at, .. } =
@@ -313,20 +317,33 @@ impl Security {
                 } else {
                     SessionUser::Member { name, groups: groups.clone() }
                 };
-                Session { exp: latest_expiry.min(*ends_at), who }
+                Session { id, exp: latest_expiry.min(*ends_at), who }
             }
             _ => {
                 self.tokens.identify(token)?;
-                Session { exp: latest_expiry, who: SessionUser::Token(hex::encode(tokens::hash(token))) }
+                Session { id, exp: latest_expiry, who: SessionUser::Token(hex::encode(tokens::hash(token))) }
             }
         };
         Ok(self.sessions.seal(&session))
     }
 
-    /// Finds the caller by the session in a cookie. `None` without a session, or if it has expired.
-    fn by_session(&self, peer: &Peer, headers: &HeaderMap) -> Option<Result<(AuthContext, Role), AuthError>> {
-        let sealed = session::sealed(headers, peer.is_private())?;
-        match self.sessions.open(sealed)?.who {
+    /// The session in a request's cookie, unless it has expired. Its user may have signed out.
+    pub(super) fn session(&self, peer: &Peer, headers: &HeaderMap) -> Option<Session> {
+        self.sessions.open(session::sealed(headers, peer.is_private())?)
+    }
+
+    /// Finds the caller by the session in a cookie. `None` without a session, or if it has expired or ended.
+    fn by_session(
+        &self,
+        peer: &Peer,
+        headers: &HeaderMap,
+        state: Option<&State>,
+    ) -> Option<Result<(AuthContext, Role), AuthError>> {
+        let session = self.session(peer, headers)?;
+        if state.is_some_and(|state| sign_outs::has_ended(state, &session)) {
+            return None;
+        }
+        match session.who {
             SessionUser::Person { name, role } => {
                 Some(Ok((AuthContext::unrestricted(Principal::named(&name)), parse_role(&role)?)))
             }
@@ -687,7 +704,7 @@ mod tests {
             (Method::POST, &[host], false),
         ] {
             let request = page_request(method.clone(), headers);
-            let admitted = security.visitor(&here, &request, Role::Viewer).map(|(_, role)| role);
+            let admitted = security.visitor(&here, &request, Role::Viewer, None).map(|(_, role)| role);
             let expected = if may { Ok(Role::Admin) } else { Err(AuthError::OtherSite) };
             assert_eq!(admitted, expected, "{method} {headers:?}");
         }
@@ -704,12 +721,12 @@ mod tests {
             let request = page_request(Method::GET, &[("host", "node:8000"), ("cookie", &cookie)]);
             let refused = security.identify(&there, &request).unwrap_err();
             assert_eq!(refused, AuthError::Nobody, "the API accepts no cookies");
-            security.visitor(&there, &request, Role::Viewer).map(|(auth, role)| (auth.principal, role))
+            security.visitor(&there, &request, Role::Viewer, None).map(|(auth, role)| (auth.principal, role))
         };
         let sealed = security.sign_in(&there, &tokens::from_secret(&secret)).unwrap();
         assert_eq!(visit(&sealed), Ok((Principal::named("secret"), Role::Admin)));
         let who = SessionUser::Token(hex::encode(tokens::hash(&tokens::generate())));
-        let deleted = Session { exp: get_current_timestamp() + 60, who };
+        let deleted = Session { id: String::new(), exp: get_current_timestamp() + 60, who };
         for sealed in [security.sessions.seal(&deleted), String::new(), sealed.replace('.', "x")] {
             assert_eq!(visit(&sealed), Err(AuthError::Nobody), "{sealed}");
         }

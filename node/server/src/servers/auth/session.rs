@@ -17,6 +17,9 @@ const PLAIN_COOKIE_NAME: &str = "starling";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Session {
+    /// A random UUID that sorts by the time of the sign-in. Empty in the cookies of earlier releases.
+    #[serde(default)]
+    pub(crate) id: String,
     /// Expiry time, in seconds since the Unix epoch.
     pub(crate) exp: u64,
     pub(crate) who: SessionUser,
@@ -85,7 +88,7 @@ pub fn has_session_cookie(headers: &HeaderMap) -> bool {
     [true, false].into_iter().any(|is_private| sealed(headers, is_private).is_some())
 }
 
-/// The `Set-Cookie` header of a sealed session. An empty one signs out.
+/// The `Set-Cookie` header of a sealed session. An empty one deletes the cookie.
 pub fn set(sealed: &str, is_private: bool) -> String {
     let (name, secure) = if is_private { (TLS_COOKIE_NAME, "; Secure") } else { (PLAIN_COOKIE_NAME, "") };
     let duration = if sealed.is_empty() { Duration::ZERO } else { TTL };
@@ -113,7 +116,11 @@ mod tests {
     use super::*;
 
     fn session(exp: u64) -> Session {
-        Session { exp, who: SessionUser::Person { name: "jwt:eva".to_owned(), role: "deployer".to_owned() } }
+        Session {
+            id: "1".to_owned(),
+            exp,
+            who: SessionUser::Person { name: "jwt:eva".to_owned(), role: "deployer".to_owned() },
+        }
     }
 
     #[test]
