@@ -54,7 +54,7 @@ use starling_resources::{FieldError, Kind, OneOrMany, Subject, locations};
 
 pub use self::call_options::CallOptions;
 pub use self::controller::JobController;
-pub use self::logged_attempts::batch_outcome;
+pub use self::logged_attempts::{batch_outcome, logging_runs};
 pub use self::protocol::JobsConfig;
 pub use self::runner::JobRunner;
 pub use self::runner::progress;

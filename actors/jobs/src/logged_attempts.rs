@@ -10,15 +10,16 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_domain::decision::Decision;
 use starling_domain::resources::{Detail, DetailUpdate};
-use starling_domain::{Epoch, LogIndex, Resource};
+use starling_domain::{Epoch, LogIndex, Resource, State};
 use starling_monitoring::feedback::label::BATCH_NODE;
 use starling_monitoring::inference_log::batch_logs::AttemptOutcome;
 use starling_raft::consensus::AppliedState;
 use starling_resources::all_of;
+use starling_resources::document::spec_of;
 
 use super::Job;
 use super::assignment::Assignment;
-use super::run::{Partition, Run, RunStage, StoredRun, partition_name, run_name, set_detail};
+use super::run::{Partition, Run, RunStage, StoredRun, partition_name, run_name, runs_of, set_detail};
 
 /// Name prefix of the job's details (its JSON records in the Raft log) that hold tokens. The dot hides them from users.
 pub(super) const TOKENS: &str = ".logged";
@@ -84,6 +85,20 @@ pub(super) fn first_decision(assignment: &Assignment, partition: u32, model_id: 
         arm: None,
         drawn: None,
     }
+}
+
+/// Names the active runs that will add rows to the model's inference log, as in `run 20261221T030000Z of job nightly`.
+/// A run that still waits has read no row yet.
+pub fn logging_runs(state: &State, model: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    for job in all_of::<Job>(state) {
+        if spec_of::<Job>(job).is_some_and(|spec| spec.model == model && spec.is_captured()) {
+            let mut runs = runs_of(job);
+            runs.retain(|stored| stored.run.state != RunStage::Waiting && !stored.run.state.is_over());
+            names.extend(runs.iter().map(|stored| format!("run {} of job {}", stored.id, job.key.name)));
+        }
+    }
+    names
 }
 
 /// Decides whether the predictions in the folder with this name are logged.

@@ -1,11 +1,14 @@
 """An orchestrator runs a job once for each date, over HTTP or with the CLI."""
 
 import json
+import os
 import re
+import sys
 import tempfile
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 from urllib.parse import quote
 
 import pandas as pd
@@ -16,6 +19,17 @@ from sum_model import sum_of
 from node import Node, eventually
 
 ROWS = 100
+HELD_MODEL = """
+import pathlib, time
+
+sample = {{"a": [1.0, 2.0]}}
+
+def predict(rows):
+    while -99 in list(rows["a"]) and not pathlib.Path("{lake}/released").exists():
+        pathlib.Path("{lake}/reached").touch()
+        time.sleep(0.05)
+    return {{"score": rows["a"]}}
+"""
 
 
 class JobTest(unittest.TestCase):
@@ -193,6 +207,37 @@ class JobRuns(JobTest):
         drift = self.node.attempt("drift", "logged", *reference)
         self.assertIn(f"{2 * ROWS} ", drift.stdout, drift.stderr)
         self.assertNotIn(f"{3 * ROWS} ", drift.stdout)
+
+
+@pytest.mark.long
+class Erasure(JobTest):
+    @classmethod
+    def node_flags(cls):
+        python = {"STARLING_PYTHON": sys.executable, "STARLING_PYTHON_ENV": "PYTHONPATH"}
+        cls.enterClassContext(mock.patch.dict(os.environ, python))
+        return []
+
+    def test_forget_during_a_logging_run_names_it_and_succeeds_afterwards(self):
+        (self.lake / "held").mkdir()
+        (self.lake / "held/model.py").write_text(HELD_MODEL.format(lake=self.lake))
+        (self.lake / "people.csv").write_text("id,a\nada,1.5\nbob,-99\n")
+        self.node.run("model", "push", "held", self.lake / "held")
+        self.node.apply("Model", "held", {"capture": {}, "passThrough": ["id"]})
+        self.assertEqual(self.node.post("/v1/models/held:predict", {"a": 3, "id": "ada"})[0], 200)
+        self.declare("people", model="held", capture=True, **{"from": f"{self.lake}/people.csv"})
+        run = self.start("people")[1]["id"]
+        eventually("the run is scoring", (self.lake / "reached").exists)
+
+        forget = ("forget", "held", "--where", "kept.id = 'ada'")
+        refused = self.node.attempt(*forget)
+        self.assertEqual(refused.returncode, 3, refused.stderr)
+        self.assertIn(f"run {run} of job people", " ".join(refused.stderr.split()))
+        self.assertEqual(self.node.query("SELECT decision FROM held"), [])
+
+        (self.lake / "released").touch()
+        self.ended("people", run)
+        self.node.run(*forget)
+        self.assertEqual(self.node.query("SELECT kept.id AS id FROM held"), [{"id": "bob"}])
 
 
 @pytest.mark.long

@@ -127,6 +127,35 @@ class Retention(unittest.TestCase):
         self.assert_labels(node, "kept-unlogged", "kept-backdated")
         eventually("no file has their labels", lambda: not places_with("gone-", files(node.data / "record")))
 
+    def check_retention_outlives_logging(self, *flags):
+        node = self.start(*flags)
+        names = ("ended", "resumed")
+        for name in names:
+            self.serve(node, name, capture={"retention": "1h"})
+            self.send_labels(node, self.predict(node, name, f"customer=of-{name}"), f"of-{name}")
+        self.assert_labels(node, "of-ended", "of-resumed")
+        for name in names:
+            self.assertRegex(" ".join(node.attempt("delete", "capture", name).stderr.split()), r"expire at \S+Z")
+        # The last retention counts, also if it is none.
+        node.apply("Capture", "resumed", {})
+        self.assertEqual(node.attempt("delete", "capture", "resumed").stderr, "")
+        node.end()
+
+        node = self.start(*flags, data=node.data, variables={**self.clock_ahead(2), "STARLING_TEST_SPEEDUP": "1000"})
+        stored = lambda: files(node.data / "record", self.folder)
+        eventually("no file has the expired row or its labels", lambda: not places_with("of-ended", stored()))
+        node.apply("Capture", "resumed", {})
+        self.assertEqual(node.query("SELECT parameters.customer AS who FROM resumed"), [{"who": "of-resumed"}])
+        self.assert_labels(node, "of-resumed")
+
+    def test_rows_and_labels_expire_after_the_logging_has_ended(self):
+        self.check_retention_outlives_logging()
+
+    @pytest.mark.long
+    def test_rows_in_a_shared_place_expire_after_the_logging_has_ended(self):
+        (self.folder / "bucket").mkdir()
+        self.check_retention_outlives_logging("--record-place", self.folder / "bucket")
+
     @pytest.mark.long
     def test_labels_follow_a_prediction_that_another_node_has(self):
         often = {"STARLING_TEST_SPEEDUP": "1000"}

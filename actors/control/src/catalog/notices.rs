@@ -6,8 +6,8 @@ use starling_connectors::contacts::outbox::CONTACT;
 use starling_connectors::remotes::Remote;
 use starling_domain::{ResourceKey, State};
 use starling_monitoring::alerts::{self, Alert, Silence};
-use starling_monitoring::inference_log::Capture;
 use starling_monitoring::inference_log::names::BUILT_IN_TABLES;
+use starling_monitoring::inference_log::{Capture, retention};
 use starling_resources::Kind;
 use starling_resources::document::spec;
 use starling_resources::pass_through::PassThrough;
@@ -41,8 +41,11 @@ pub fn on_apply(key: &ResourceKey, document: &str, state: &State) -> Option<Stri
     }
 }
 
-/// The warning about a resource that is deleted while others still refer to it.
+/// The warning about a resource that is deleted while others still refer to it, or while its data still expires.
 pub fn on_delete(key: &ResourceKey, state: &State) -> Option<String> {
+    if key.kind.as_str() == Capture::NAME {
+        return retention::deletion_notice(state.resources.get(key)?);
+    }
     if key.kind.as_str() == Remote::NAME {
         let name = key.name.as_str();
         let version =

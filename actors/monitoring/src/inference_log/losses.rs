@@ -12,12 +12,12 @@ use jiff::Timestamp;
 use starling_domain::handover::Loss;
 use starling_domain::{CopyStamp, LogIndex, NodeId, predecessors};
 use starling_resources::all_of;
-use starling_resources::document::spec_of;
 
 use super::Capture;
 use super::copies::copy_stamps::UNSTAMPED;
 use super::copies::foreign_tables::id_in_later_clusters;
 use super::node_log::InferenceLogInner;
+use super::retention::retentions;
 
 /// The cluster notices an unresponsive node within this time.
 const NOTICED_WITHIN: Duration = Duration::from_mins(1);
@@ -71,21 +71,22 @@ impl InferenceLogInner {
         };
         let lost_rows = Vec::from_iter(state.members.handovers.losses().map(to_lost_rows));
 
+        if lost_rows.is_empty() {
+            return None;
+        }
+
         let now = Timestamp::now().as_microsecond();
+        let retentions = retentions(&state);
         let read = |model: &&str| {
             let capture = all_of::<Capture>(&state).find(|capture| capture.key.name.as_str() == *model);
-            let keep = capture.and_then(|capture| spec_of::<Capture>(capture)?.retention);
-            let kept_from = keep.map_or(i64::MIN, |keep| now.saturating_sub(micros(keep.0)));
+            let keep = retentions.get(*model).copied().flatten();
+            let kept_from = keep.map_or(i64::MIN, |keep| now.saturating_sub(micros(keep)));
             // The model may have been logged before its present `Capture` was created, at the Raft log index `uid`.
             let earlier = state.members.handovers.logging_since().find(|(name, _)| name.as_str() == *model);
             let logs_since =
                 earlier.map(|(_, since)| *since).or_else(|| Some(capture?.uid)).unwrap_or_default();
             Read { period: period.start.max(kept_from)..period.end, logs_since }
         };
-
-        if lost_rows.is_empty() {
-            return None;
-        }
 
         note(&lost_rows, &Vec::from_iter(models.iter().map(read)))
     }

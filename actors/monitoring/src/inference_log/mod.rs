@@ -32,6 +32,7 @@ mod peers;
 pub mod quality;
 pub mod replay;
 mod resolved_rules;
+pub mod retention;
 pub mod stores;
 mod table_choice;
 mod table_writer;

@@ -33,7 +33,7 @@ pub enum Store {
 /// The number of entries that were erased from each store.
 pub type ErasedCounts = BTreeMap<Store, u64>;
 
-/// For each logged model, the time before which its data has expired, in microseconds since 1970. `None` if it is kept
+/// For each model, the time before which its data has expired, in microseconds since 1970. `None` if it is kept
 /// forever.
 pub(super) type Cutoffs = BTreeMap<String, Option<i64>>;
 
@@ -206,8 +206,7 @@ fn all_before(before: i64) -> ExpiredRows {
     ExpiredRows { condition: format!("{MICROS} < {before}"), before }
 }
 
-/// The expired rows of a table that all models share. Rows of models that are no longer logged stay, as their
-/// predictions do.
+/// The expired rows of a table that all models share. Rows of models without a retention stay, as their predictions do.
 fn expired_in_shared_table(cutoffs: &Cutoffs) -> Option<ExpiredRows> {
     let mut by_cutoff: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
     for (model, before) in cutoffs {

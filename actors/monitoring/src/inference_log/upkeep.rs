@@ -11,12 +11,12 @@ use std::{fs, io};
 use starling_domain::{State, WallTime};
 use starling_proto::record::entry::Entry;
 use starling_raft::test_speedup::shortened;
-use starling_resources::duration::ManifestDuration;
 use tokio_util::sync::CancellationToken;
 
 use super::copies::mark_tables_changed;
 use super::journal;
-use super::node_log::{InferenceLogError, InferenceLogInner, captures, work};
+use super::node_log::{InferenceLogError, InferenceLogInner, work};
+use super::retention::retentions;
 use super::stores::Cutoffs;
 use super::table_choice::TableChoice;
 use super::worker_protocol::{ExpiredRows, LogWork, OutcomeRetention, REWARDS, labels_table};
@@ -84,7 +84,7 @@ impl InferenceLogInner {
             tokio::time::sleep(self.config.interval).await;
             let state = self.consensus.applied().state;
             let has_failed = self.upkeep.failures.lock().count > 0;
-            if captures(&state).next().is_none() {
+            if retentions(&state).is_empty() {
                 *self.upkeep.failures.lock() = Failures::default();
                 continue;
             }
@@ -286,11 +286,11 @@ fn expire_in(segment: &Path, cutoffs: &Cutoffs) -> io::Result<()> {
 }
 
 fn cutoffs(state: &State, now: WallTime) -> Cutoffs {
-    let before = |keep: ManifestDuration| {
-        let keep = starling_timing::as_micros(keep.0);
+    let before = |keep: Duration| {
+        let keep = starling_timing::as_micros(keep);
         now.as_unix_micros().saturating_sub(keep).cast_signed()
     };
-    captures(state).map(|(model, capture)| (model, capture.retention.map(before))).collect()
+    retentions(state).into_iter().map(|(model, retention)| (model, retention.map(before))).collect()
 }
 
 #[cfg(test)]

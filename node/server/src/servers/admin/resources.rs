@@ -16,7 +16,7 @@ use starling_jobs::Job;
 use starling_monitoring::alerts::readings::EvaluationContext;
 use starling_monitoring::alerts::{self, Alert, CurrentValues, Silence};
 use starling_monitoring::inference_log::drift::drift_words::displayed_document;
-use starling_monitoring::inference_log::{Capture, ensure_key};
+use starling_monitoring::inference_log::{Capture, ensure_key, retention};
 use starling_monitoring::quality::Quality;
 use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::test_alert_response::Reading;
@@ -137,6 +137,9 @@ impl AdminService {
             let notice = notices::on_delete(&key, &state).or_else(team_notice).unwrap_or_default();
             let has_finalizer = find_kind(&request.kind).is_some_and(|kind| kind.has_finalizer);
             let uid = (request.uid > 0).then(|| LogIndex::new(request.uid));
+            if key.kind.as_str() == Capture::NAME && !request.dry_run {
+                keep_retention(&node, &caller, &key).await?;
+            }
             let command = Command::Resource(ResourceCommand::Delete { key, uid, at_once: !has_finalizer });
             if request.dry_run {
                 let changed = !would_cause(&node, &caller, &command).await?.is_empty();
@@ -258,6 +261,16 @@ impl AdminService {
         let node = self.node.clone();
         self.on_control(caller.timeout, async move { automations::steer(&node, caller, request).await }).await
     }
+}
+
+/// Stores the retention of a `Capture` that is about to be deleted, so that the logged rows still expire.
+async fn keep_retention(node: &Node, caller: &Caller, key: &ResourceKey) -> Result<()> {
+    let state = lists::state(node.running()?, false, caller.timeout / 2).await?.state;
+    let Some(capture) = state.resources.get(key) else { return Ok(()) };
+    for command in retention::before_deletion(&state, capture) {
+        writes::submit(node, caller, AdminWrite::new("", command)?).await?;
+    }
+    Ok(())
 }
 
 async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> Result<PutResourceResponse> {

@@ -26,6 +26,8 @@ use crate::servers::node::RunningNode;
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;
+/// Longest wait for this node to catch up with the Raft log, in which a run may just have started.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 type ChunkResult = Result<QueryResponse, Status>;
 
@@ -62,6 +64,9 @@ pub(crate) async fn forget(
     caller: Caller,
 ) -> Result<ForgetResponse, Status> {
     let running = node.running()?;
+    // An erasure needs no quorum, and without one no run can start.
+    let _ = running.consensus.linearize(CATCH_UP_TIMEOUT).await;
+    let active_runs = starling_jobs::logging_runs(&running.consensus.applied().state, model.as_str());
     let mut erased = running.inference_log.forget(&model, condition).await?;
     let model = model.as_str();
     let rows = erased.remove(&Store::Predictions).unwrap_or_default();
@@ -70,6 +75,12 @@ pub(crate) async fn forget(
     // The condition is not logged, since it may name the person whose data is deleted.
     tracing::warn!(principal = caller.principal.as_str(), model, rows, "logged predictions were erased");
     note_forgotten(running, &caller, model, rows).await;
+    if !active_runs.is_empty() {
+        return Err(Status::unavailable(format!(
+            "{rows} rows are gone, but more may be logged by {}; repeat the command when that has ended",
+            active_runs.join(" and ")
+        )));
+    }
     Ok(ForgetResponse { rows, stores: erased.into_iter().rev().map(wire).collect() })
 }
 
