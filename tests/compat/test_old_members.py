@@ -59,7 +59,10 @@ class OldMembers(unittest.TestCase):
         [finding] = eventually("only the dead member is too old", lambda: len(found := too_old(first)) == 1 and found)
         advice = re.search(r"`starling (node remove (\d+))`", finding["why"])
         self.assertNotIn(int(advice[2]), (first.node_id(), second.node_id()))
-        first.run(*shlex.split(advice[1]))
+        removal = first.attempt(*shlex.split(advice[1]))
+        if removal.returncode != 0:
+            self.assertEqual((removal.returncode, "--yes" in removal.stderr), (5, True), removal.stderr)
+            first.run(*shlex.split(advice[1]), "--yes")
         first.run(*CHANGE)
         self.assertGreaterEqual(json.loads(first.run("cluster", "status", "-o", "json"))["feature_level"], 20)
         self.assertEqual(too_old(first), [])

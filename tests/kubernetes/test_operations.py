@@ -151,7 +151,7 @@ class OperationsTest(unittest.TestCase):
         [old] = [node["node_id"] for node in self.cluster.nodes() if node["pod"] == VOTERS[0]]
         self.cluster.kubectl("delete", f"pvc/data-{VOTERS[0]}", f"pod/{VOTERS[0]}", "--wait=false")
         self.cluster.wait_for_pods()
-        self.cluster.starling("node", "remove", str(old))
+        self.cluster.starling("node", "remove", str(old), "--yes")
         self.cluster.wait_for_voters(3)
         self.assert_no_request_failed()
 

@@ -16,7 +16,7 @@ use crate::feedback::{
 async fn lose(cluster: &mut TestCluster, node: usize) -> Result<()> {
     let id = cluster.node(node).node_id().context("a node without an id")?.to_string();
     cluster.node(node).kill().await?;
-    rollouts::starling(cluster, &["node", "remove", &id]).await.map(drop)
+    rollouts::starling(cluster, &["node", "remove", &id, "--yes"]).await.map(drop)
 }
 
 /// Sends all rewards to each of these nodes twice, until all of them are counted.

@@ -17,7 +17,7 @@ pub const REMOVAL_LOSES_DATA: &str = "loses-data";
 /// The node is still handing over its data.
 pub const REMOVAL_IN_PROGRESS: &str = "goes-on";
 /// Ends the message of [`REMOVAL_LOSES_DATA`]. Clients that prompt for confirmation leave it out.
-pub const REMOVAL_WITHOUT_FLAG: &str = ", or remove it without --if-safe";
+pub const REMOVAL_WITHOUT_FLAG: &str = ", or accept the loss with --yes";
 
 /// Whether the error's [`REMOVAL`] metadata has this value.
 pub fn is_removal(status: &tonic::Status, value: &str) -> bool {

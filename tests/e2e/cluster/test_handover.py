@@ -177,16 +177,18 @@ class Losses(Cluster):
         lost.kill()
         risk = f"node {lost.node_id()} has not handed over its inference log, so logged predictions and labels of m may be lost"
 
-        refused = self.remove(lost, "--if-safe")
-        self.assertEqual(refused.returncode, 5)
-        self.assertIn(f"{risk}. To keep the data, start the node again", " ".join(refused.stderr.split()))
+        for flags in ([], ["--if-safe"]):
+            refused = self.remove(lost, *flags)
+            self.assertEqual(refused.returncode, 5)
+            advice = r"\(the newest complete copy is from \S+Z\)\. To keep the data, start the node again .* --yes"
+            self.assertRegex(" ".join(refused.stderr.split()), f"{risk} {advice}")
         code, shown = self.answer_at_a_terminal(lost, first, b"n\n")
         self.assertEqual((code, risk in shown), (1, True), shown)
         form = {"content-type": "application/x-www-form-urlencoded", "sec-fetch-site": "same-origin"}
         status, _, page = first.ask("POST", f"/ui/nodes/{lost.node_id()}/remove", f"request={uuid.uuid4()}", form)
         self.assertEqual((status, risk in page.decode(), "Remove anyway" in page.decode()), (409, True, True), page)
 
-        removed = self.remove(lost)
+        removed = self.remove(lost, "--yes")
         self.assertEqual((removed.returncode, risk in " ".join(removed.stderr.split())), (0, True), removed.stderr)
         note = rf"between \S+ and \S+ may be missing, because node {lost.node_id()} was removed"
         for node in (first, second):

@@ -441,7 +441,7 @@ class Cluster(unittest.TestCase):
             self.assertEqual(customers, ["ada", "bob", "cay"])
             refused = forget()
             self.assertEqual((refused.returncode != 0, silent in refused.stderr), (True, True), refused.stderr)
-            first.run("node", "remove", lost.node_id())
+            first.run("node", "remove", lost.node_id(), "--yes")
             self.assertEqual(forget().returncode, 0)
             customers, notes = asked()
             self.assertEqual(customers, ["ada", "cay"])

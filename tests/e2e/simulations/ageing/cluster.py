@@ -67,7 +67,7 @@ class Cluster:
         node_id = node.node_id()
         self.nodes.remove(node)
         node.stop()
-        self.run("node", "remove", node_id)
+        self.run("node", "remove", node_id, "--yes")
         shutil.rmtree(node.data)
         self.wait_for_voters()
 

@@ -280,7 +280,7 @@ def take_node(world, draw, among=None):
 
 def remove(world, node, draw):
     """Returns the warnings."""
-    done = draw.choice(world.nodes).attempt("node", "remove", node.node_id())
+    done = draw.choice(world.nodes).attempt("node", "remove", node.node_id(), "--yes")
     require(done.returncode == 0, "`node remove` works", done.stderr)
     eventually("a removed node ends", lambda: not node.is_running())
     world.directories.remove(node.data)

@@ -123,7 +123,7 @@ impl InferenceLog {
                 peers::list_copies(&record.peers, holder).await.ok()?.remove(&member)
             }
         };
-        let newest_copy = if needs_copy && handed_over.is_some() {
+        let newest_copy = if needs_copy {
             let holders = staying(&state, &health, me, member).into_iter();
             join_all(holders.map(stamps_on)).await.into_iter().flatten().map(|stamps| stamps.all).max()
         } else {

@@ -24,7 +24,7 @@ pub enum NodeCommand {
     /// Remove a node permanently. Its id is never reused
     ///
     /// A running node first hands over the data that only it has. If logged predictions, model files or events could
-    /// still be lost, a terminal asks for confirmation. In a script, the node is removed with a warning.
+    /// still be lost, a terminal asks for confirmation. In a script, the command exits with 5 unless it has --yes.
     Remove(RemoveArgs),
 }
 
@@ -38,10 +38,10 @@ pub struct NodeArgs {
 pub struct RemoveArgs {
     #[command(flatten)]
     node: NodeArgs,
-    /// Fail instead of removing the node if data could be lost
+    /// Fail instead of asking for confirmation if data could be lost
     #[arg(long)]
     if_safe: bool,
-    /// Do not ask for confirmation
+    /// Remove the node even if data could be lost
     #[arg(long, conflicts_with = "if_safe")]
     yes: bool,
 }
@@ -77,7 +77,7 @@ async fn remove(
     let node_id = args.node.node_id;
     let may_prompt = !args.if_safe && !args.yes && io::stdin().is_terminal() && io::stderr().is_terminal();
     // An older node would ignore `if_safe` in the request, so the cluster's feature level must support it.
-    let checks_data_loss = (args.if_safe || may_prompt)
+    let checks_data_loss = !args.yes
         && client.cluster_status(ClusterStatusRequest::default()).await?.into_inner().feature_level
             >= HANDOVER_SINCE.get();
     if args.if_safe && !checks_data_loss {

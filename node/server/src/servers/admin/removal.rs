@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use starling_api::protocol::{REMOVAL, REMOVAL_IN_PROGRESS, REMOVAL_LOSES_DATA, REMOVAL_WITHOUT_FLAG};
 use starling_domain::handover::HANDOVER_SINCE;
 use starling_domain::members::check_removal;
@@ -211,9 +212,11 @@ fn at_risk(member: NodeId, UnreplicatedData { log, versions, events }: &Unreplic
             None => format!("node {member} has not handed over its inference log"),
             Some(_) => format!("no running node has the inference log that node {member} has handed over"),
         };
+        let copy = newest_copy_time(log).map(|time| format!(" (the newest complete copy is from {time})"));
         risks.push(format!(
-            "{reason}, so logged predictions and labels of {} may be lost",
-            listed(&log.models)
+            "{reason}, so logged predictions and labels of {} may be lost{}",
+            listed(&log.models),
+            copy.unwrap_or_default()
         ));
     }
     if !versions.is_empty() {
@@ -226,6 +229,12 @@ fn at_risk(member: NodeId, UnreplicatedData { log, versions, events }: &Unreplic
         risks.push(format!("no reachable voter has {events}; they may be lost with node {member}"));
     }
     risks
+}
+
+/// `None` if no copy has all tables, or its time is unknown.
+fn newest_copy_time(log: &LogHoldings) -> Option<Timestamp> {
+    let seconds = log.newest_copy?.at.as_unix_micros() / 1_000_000;
+    if seconds == 0 { None } else { Timestamp::from_second(seconds.cast_signed()).ok() }
 }
 
 fn listed<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
