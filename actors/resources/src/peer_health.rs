@@ -55,6 +55,7 @@ pub fn custodian(state: &State, health: &ClusterHealth, from: NodeId) -> Result<
 }
 
 /// Returns the ordinary members that `from` can reach and that stay when `leaving` goes, the best custodian first.
+/// The order is that of the ring of ids after `leaving`, so that each node is the first choice of one other.
 pub fn staying(state: &State, health: &ClusterHealth, from: NodeId, leaving: NodeId) -> Vec<NodeId> {
     let stays = |node: NodeId| {
         let has_handed_over_data = state.members.handovers.stamp(node).is_some();
@@ -63,7 +64,7 @@ pub fn staying(state: &State, health: &ClusterHealth, from: NodeId, leaving: Nod
     let members = state.members.iter().filter(|member| !is_non_voting(member) && stays(member.node_id));
     let mut members =
         Vec::from_iter(members.filter(|member| unreachable_reason(health, from, member.node_id).is_none()));
-    members.sort_by_key(|member| (member.draining, rank(member.node_id, leaving)));
+    members.sort_by_key(|member| (member.draining, member.node_id < leaving, member.node_id));
     members.into_iter().map(|member| member.node_id).collect()
 }
 

@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
+import time
 import unittest
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,7 @@ from pathlib import Path
 import onnx_file
 import pyarrow.parquet
 import pytest
+from everything_readable import files, places_with
 from sampling import not_in_sample
 from small_disk import CAN_MOUNT, SmallDisk
 
@@ -69,6 +71,20 @@ class Cluster(unittest.TestCase):
         files = contents_under(holder.data / "record", f"copies/{node.node_id()}/m/*.parquet")
         tables = [pyarrow.parquet.read_table(pyarrow.BufferReader(data)) for data in files.values()]
         return {row["who"] for table in tables for row in table["kept"].to_pylist()}
+
+    def holders(self, node, since_us=1):
+        """The other members whose copy of all the node's tables is at least that recent. Runs no query."""
+
+        def copied_at(holder):
+            stamps = contents_under(holder.data / "record", f"copies/{node.node_id()}/_stamp")
+            return max((int(text.split()[1]) for text in stamps.values()), default=0)
+
+        return [holder for holder in self.nodes if holder is not node and copied_at(holder) >= since_us]
+
+    def wait_for_copy(self, node):
+        """Returns the members that have copied everything that the node has logged until now."""
+        now_us = time.time_ns() // 1_000
+        return eventually("its log is copied", lambda: self.holders(node, now_us))
 
     def remove(self, node, *flags, by=None):
         self.nodes = [other for other in self.nodes if other is not node]
@@ -150,6 +166,89 @@ class Replacements(Cluster):
         eventually("it has started again", lambda: "it restarts" in old.log())
         eventually("it is back", lambda: self.ask(first) == (self.logged, ""))
         self.assert_removed_without_loss(self.remove(old, "--if-safe"))
+
+
+class StandingCopies(Cluster):
+    def begin(self, count):
+        super().begin(count, interval="1s")
+        # Quality reports would copy tables too.
+        self.nodes[0].run("delete", "quality", "m")
+        return sorted(self.nodes, key=lambda node: int(node.node_id()))
+
+    def wait_for_voters(self):
+        roles = lambda: [node["role"] for node in json.loads(self.nodes[0].run("get", "nodes", "-o", "json"))]
+        eventually("all nodes vote", lambda: "learner" not in roles())
+
+    def lose(self, node):
+        node.kill()
+        eventually("it is removed", lambda: self.remove(node, "--yes").returncode == 0)
+
+    def assert_logged_once(self):
+        for node in self.nodes:
+            self.assertEqual(self.ask(node, "SELECT kept.who AS who FROM m")[0], sorted(self.logged))
+            self.assertEqual(self.ask(node, "SELECT count(*) FROM labels")[0], [len(self.logged)])
+
+    def files_with(self, who):
+        return places_with(who, files(*(node.data / "record" for node in self.nodes)))
+
+    def test_a_node_that_is_lost_right_after_an_erasure_leaves_its_other_rows(self):
+        custodian, lost = self.begin(2)
+        erased = self.log_on(lost)
+        self.log_on(lost)
+        self.wait_for_copy(lost)
+        custodian.run("forget", "m", "--where", f"kept.who = '{erased}'")
+        self.logged.remove(erased)
+        self.lose(lost)
+        self.assertEqual(self.files_with(erased), {})
+        self.assert_logged_once()
+
+    @pytest.mark.long
+    def test_rows_and_labels_outlive_the_loss_of_each_machine_in_turn(self):
+        first, second, third = self.begin(3)
+        for node, custodian in ((first, second), (second, third), (third, first)):
+            self.log_on(node)
+            self.assertIn(custodian, self.wait_for_copy(node))
+
+        gone = []
+        # The first one hands over, and the next one is the only holder of its rows at first.
+        for old in (first, second, third, None):
+            old = old or self.nodes[0]
+            self.wait_for_voters()
+            self.log_on(old)
+            if old is first:
+                self.assert_removed_without_loss(self.remove(old))
+            else:
+                self.wait_for_copy(old)
+                self.lose(old)
+            gone.append(old)
+            self.join()
+            eventually("two disks have all their rows", lambda: all(len(self.newest_holders(it)) > 1 for it in gone))
+        self.assert_logged_once()
+
+    def newest_holders(self, node):
+        stamps = [contents_under(holder.data / "record", f"copies/{node.node_id()}/_stamp") for holder in self.nodes]
+        return self.holders(node, max(int(text.split()[1]) for stamp in stamps for text in stamp.values()))
+
+    @pytest.mark.long
+    def test_a_custodian_that_has_missed_an_erasure_loses_the_rows_although_their_node_is_gone(self):
+        third, owner, custodian = self.begin(3)
+        self.wait_for_voters()
+        erased = self.log_on(owner)
+        kept = self.log_on(owner)
+        self.assertIn(custodian, self.wait_for_copy(owner))
+        custodian.kill()
+        done = third.attempt("forget", "m", "--where", f"kept.who = '{erased}'")
+        self.assertEqual(done.returncode, 3, done.stderr)
+        owner.kill()
+        self.nodes.remove(owner)
+        custodian.start_again()
+        # These queries may copy the rows from the custodian before it has erased them.
+        rows = lambda node: node.attempt("query", "SELECT kept.who AS who FROM m", "-o", "json").stdout
+        for node in (third, custodian):
+            eventually(
+                "only the other row is left", lambda node=node: kept in (text := rows(node)) and erased not in text
+            )
+        eventually("no file has the erased row", lambda: not self.files_with(erased))
 
 
 @pytest.mark.long
@@ -236,16 +335,6 @@ class Losses(Cluster):
         for node in self.nodes:
             self.assertNotIn(erased, self.people_in_copy(node, lost))
         eventually("only the other row is left", lambda: self.ask(first) == ([kept], ""))
-
-    def test_a_spare_copy_returns_after_an_erasure_without_a_query(self):
-        # The holder is not the leader, which also copies for its quality reports.
-        owner, holder = self.begin(2)
-        erased = self.log_on(owner)
-        kept = self.log_on(owner)
-        self.assertEqual(self.ask(holder), (self.logged, ""))
-        owner.run("forget", "m", "--where", f"kept.who = '{erased}'")
-        self.assertEqual(eventually("the copy is back", lambda: self.people_in_copy(holder, owner)), {kept})
-        self.assertEqual(self.ask(holder), ([kept], ""))
 
     def test_a_node_with_corrupt_snapshots_names_the_remedy_and_does_not_count_as_diverged(self):
         first, broken = self.begin(2, "--snapshot-every-entries", "5", "--log-entries-kept", "2")

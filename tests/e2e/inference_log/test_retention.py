@@ -32,9 +32,9 @@ class Retention(unittest.TestCase):
     def setUp(self):
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-retention-")))
 
-    def start(self, *flags, variables=None, **options):
+    def start(self, *flags, variables=None, interval="1s", **options):
         with mock.patch.dict(os.environ, variables or {}):
-            node = Node("--record-interval", "1s", *flags, **options)
+            node = Node("--record-interval", interval, *flags, **options)
         self.addCleanup(node.stop)
         return node
 
@@ -199,7 +199,8 @@ class Retention(unittest.TestCase):
 
     def test_queries_of_one_table_do_not_interrupt_the_expiry_of_another_in_a_copy(self):
         first = self.start(variables={"STARLING_TEST_SPEEDUP": "720"})
-        second = self.start("--join", first.peer)
+        # A standing copy would keep all tables current.
+        second = self.start("--join", first.peer, interval="1h")
         for name in ("watched", "unread"):
             self.serve(first, name, capture={"retention": "30d"})
             second.run("get", "captures")
@@ -220,6 +221,22 @@ class Retention(unittest.TestCase):
         eventually("the expiry outlasts a query", outlasts_a_query)
         os.close(lock)
         eventually("the copy has no expired row", lambda: not places_with("of-unread", files(table)))
+
+    @pytest.mark.long
+    def test_expired_rows_leave_the_standing_copies_of_an_idle_and_of_a_dead_node(self):
+        often = {"STARLING_TEST_SPEEDUP": "1000"}
+        first = self.start(variables=often)
+        idle, dead = (self.start("--join", first.peer, variables=often) for _ in range(2))
+        self.serve(first, capture={"retention": "30d"})
+        copies = lambda: files(first.data / "record/copies", idle.data / "record/copies", dead.data / "record/copies")
+        for node, name in ((first, "first"), (idle, "idle"), (dead, "dead")):
+            node.run("get", "captures")
+            self.predict(node, query=f"customer=of-{name}")
+            eventually("the row is copied", lambda name=name: places_with(f"of-{name}", copies()))
+        dead.kill()
+        first.apply("Capture", "sum", {"retention": "1s"})
+        stored = lambda: files(first.data / "record", idle.data / "record")
+        eventually("no file has an expired row", lambda: not places_with("of-(first|idle|dead)", stored()))
 
     @pytest.mark.long
     def test_nothing_is_left_of_a_removed_node_once_its_rows_have_expired(self):

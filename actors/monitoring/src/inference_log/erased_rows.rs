@@ -111,6 +111,16 @@ pub(super) fn complete_requests(erasure: &Erasure) -> Vec<String> {
     for_model(erasure, Vec::from_iter(is_one_of("decision", &fully_erased_decisions(erasure))))
 }
 
+/// An erasure of the predictions of these rows. Its condition has only their ids, so it may be stored. `None` if there
+/// are no rows.
+pub(super) fn predictions(erasure: &Erasure) -> Option<Erasure> {
+    (!erasure.rows.is_empty()).then(|| Erasure {
+        model: erasure.model.clone(),
+        condition: Some(any_of(&by_decision(erasure))),
+        ..Erasure::default()
+    })
+}
+
 /// Conditions for a table with the columns `decision` and `row`.
 pub(super) fn rows(erasure: &Erasure) -> Vec<String> {
     for_model(erasure, by_decision(erasure))

@@ -1,7 +1,7 @@
 //! `starling forget`: deletes rows from every part of the inference log, on all members of the cluster.
-//! A spare copy of another node's tables can be deleted and fetched again. Other copies have to stay, because their
-//! node is unreachable or leaving, so rows are erased from them instead. The journal buffers entries on disk until they
-//! are written to the tables.
+//! A spare copy of another node's tables can be deleted and fetched again. A standing copy has to stay, and so has that
+//! of a node that is unreachable or leaving, so rows are erased from them instead. The journal buffers entries on disk
+//! until they are written to the tables.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -15,6 +15,7 @@ use starling_raft::atomic_file;
 use starling_serving::erasure::{ErasedRow, Erasure};
 use uuid::Uuid;
 
+use super::copies::copy_space::Spare;
 use super::copies::copy_stamps::Stamps;
 use super::copies::mark_changed;
 use super::hashing::hash_keys;
@@ -86,7 +87,6 @@ impl InferenceLog {
         let (non_voting, ordinary) =
             inner.non_voting_first([this_node].into_iter().chain(reachable).collect());
         let mut members = [non_voting, ordinary].concat();
-        let copies = inner.copies_on(&members).await;
         let mut matched = inner.find_everywhere(&mut members, model, &condition, &mut problems).await?;
 
         // A misspelt name must not look as if the rows were deleted.
@@ -146,10 +146,17 @@ impl InferenceLog {
             }
         }
 
-        // Meanwhile, tables may have been copied from a node that still had the rows, for a query or because that node
-        // is leaving. So spare copies are deleted, and the erasure is repeated on members whose other copies changed.
+        // Meanwhile, tables may have been copied from a node that still had the rows, so spare copies are deleted, and
+        // the erasure is repeated on the members that have others.
         let all_erasures = Vec::from_iter(erasures.iter().chain(&predictions));
-        inner.erase_from_new_copies(&members, copies, &all_erasures, &mut counts, &mut problems).await;
+        inner.erase_from_new_copies(&members, &all_erasures, &mut counts, &mut problems).await;
+
+        // A node that was missed may hold a copy of these predictions, and their own node may be gone when it returns.
+        for by_id in erasures.iter().filter_map(erased_rows::predictions) {
+            for node in problems.keys() {
+                inner.store_pending(&PendingErasure::new(*node, &by_id))?;
+            }
+        }
 
         // With an unknown column, the command succeeds only if it named ids and some stored data had them. Otherwise
         // the column is reported as a mistake.
@@ -287,15 +294,16 @@ impl InferenceLogInner {
         Ok(())
     }
 
-    /// Deletes spare copies, and repeats the erasures on members whose copies differ from `copies`.
+    /// Deletes spare copies, and repeats the erasures on the members that have other copies. A transfer may have brought
+    /// rows back under the same stamp, so only the later rounds compare stamps.
     async fn erase_from_new_copies(
         &self,
         members: &[NodeId],
-        mut copies: HeldCopies,
         erasures: &[&Erasure],
         counts: &mut ErasedCounts,
         problems: &mut Problems,
     ) {
+        let mut copies: HeldCopies = members.iter().map(|node| (*node, Some(Stamps::new()))).collect();
         for round in 0.. {
             for node in members {
                 if let Err(error) = self.drop_copies_on(*node).await {
@@ -338,7 +346,7 @@ impl InferenceLogInner {
 
     async fn drop_copies_on(&self, node: NodeId) -> Result<(), InferenceLogError> {
         if node == self.consensus.node_id() {
-            return self.drop_copies().await;
+            return self.drop_copies(Spare::FromQueries).await;
         }
         peers::drop_copies(&self.peers, node).await.map_err(InferenceLogError::Failed)
     }
@@ -363,25 +371,51 @@ impl InferenceLogInner {
             .collect())
     }
 
-    /// Sends nodes that are back the erasures that they have missed.
+    /// Sends nodes that are back the erasures that they have missed. Goes on after a failure, and returns the first error.
     pub(super) async fn send_pending_erasures(&self) -> Result<(), InferenceLogError> {
+        let me = self.consensus.node_id();
+        let mut counts = ErasedCounts::new();
+        let mut outcome = Ok(());
+        let mut delivered = BTreeMap::new();
         for path in self.pending_erasures()? {
             let pending: PendingErasure =
                 serde_json::from_slice(&fs::read(&path)?).map_err(io::Error::from)?;
+            let node = pending.node;
             let (reachable, unreachable_nodes) = self.others();
-            if unreachable_nodes.contains_key(&pending.node) {
+            if unreachable_nodes.contains_key(&node) {
                 continue;
             }
-            // Another node that is in neither list has been removed from the cluster, so its erasure is just deleted.
-            if reachable.contains(&pending.node) || pending.node == self.consensus.node_id() {
-                self.erase_on(pending.node, &pending.into_erasure(), &mut ErasedCounts::new()).await?;
+            let erasure = pending.into_erasure();
+            // Another node that is in neither list has been removed from the cluster.
+            if (reachable.contains(&node) || node == me)
+                && let Err(error) = self.erase_on(node, &erasure, &mut counts).await
+            {
+                outcome = outcome.and(Err(error));
+                continue;
             }
+            delivered.insert(path, erasure);
+        }
+        if delivered.is_empty() {
+            return outcome;
+        }
+
+        // Since these nodes have returned, other members may have copied the rows from them.
+        let (mut members, _) = self.others();
+        members.push(me);
+        let erasures = Vec::from_iter(delivered.values());
+        let mut problems = Problems::new();
+        Box::pin(self.erase_from_new_copies(&members, &erasures, &mut counts, &mut problems)).await;
+        if let Some((_, problem)) = problems.pop_first() {
+            return outcome.and(Err(InferenceLogError::Failed(problem)));
+        }
+
+        for path in delivered.keys() {
             match fs::remove_file(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
                 _ => {}
             }
         }
-        Ok(())
+        outcome
     }
 
     /// Builds the row filter for an SQL condition, with the key that is needed to match hashed values.
@@ -389,8 +423,7 @@ impl InferenceLogInner {
         RowFilter { condition, hash_keys: hash_keys(&self.consensus) }
     }
 
-    /// Searches everything on this node: its tables, its journal, and the copies of nodes that are
-    /// unreachable.
+    /// Searches everything on this node: its tables, its journal, and the copies that are not spare.
     pub(super) async fn find(
         &self,
         model: &str,
@@ -498,25 +531,25 @@ impl InferenceLogInner {
     /// Saves the work of searching spare copies. A failure must not keep this node's rows from being erased, and
     /// [`Self::drop_copies`] reports it if it lasts. The caller must hold `copying`.
     async fn try_to_drop_spare_copies(&self) {
-        if let Err(error) = self.drop_replaceable_copies().await {
+        if let Err(error) = self.drop_replaceable_copies(Spare::FromQueries).await {
             tracing::warn!(%error, "cannot delete a spare copy of the inference log, so it is searched too");
         }
     }
 
     /// Deletes this node's spare copies and any unfinished transfers. Fails if one has to stay because its
     /// node does not respond, since an erasure may have missed that copy.
-    pub(super) async fn drop_copies(&self) -> Result<(), InferenceLogError> {
+    pub(super) async fn drop_copies(&self, spare: Spare) -> Result<(), InferenceLogError> {
         // Wait if a background is being sampled. It may contain rows that are being erased, and can be searched
         // only after it is recorded in the Raft log.
         drop(self.sampling.lock().await);
         // Also wait if this node has just started and is fetching its own tables into the `incoming` folder, which is
         // deleted below.
         drop(self.writing.lock().await);
-        self.spare_copies.postpone();
         let _transferring = self.transferring.lock().await;
         let _copying = self.copying.lock().await;
         self.drop_incoming()?;
-        let unresponsive = self.drop_replaceable_copies().await?;
+        let unresponsive = self.drop_replaceable_copies(spare).await?;
+        self.drop_partial_files()?;
         if let Some(node) = unresponsive.first() {
             return Err(InferenceLogError::Failed(format!(
                 "node {node} does not respond, so its copy is kept"

@@ -33,7 +33,7 @@ use tokio::sync::Mutex;
 use super::batch_logs::{self, AttemptOutcomeOf};
 use super::copies::CopyReport;
 use super::copies::restored_disk::DiskHistory;
-use super::copies::spare_copies::SpareCopies;
+use super::copies::standing::StandingCopies;
 use super::copies::transfer::DELTA_LOG;
 use super::hashing::{Hasher, add_key_after_upgrade, hash_keys};
 use super::journal::Journal;
@@ -123,7 +123,7 @@ pub(super) struct InferenceLogInner {
     pub(super) custody: parking_lot::Mutex<BTreeMap<NodeId, Instant>>,
     /// How many non-empty spare copies were deleted since the start. A copy is spare if it can be fetched again.
     pub(super) deleted_copies: AtomicU64,
-    pub(super) spare_copies: SpareCopies,
+    pub(super) standing: Arc<StandingCopies>,
     /// The earliest time that the next `CopyStamp` may have. Such a stamp tells how recent a copy is.
     pub(super) stamped_micros: AtomicU64,
     /// Whether this node has begun its handover, and takes no further rows.
@@ -217,7 +217,7 @@ impl InferenceLog {
             upkeep,
             custody: parking_lot::Mutex::default(),
             deleted_copies: AtomicU64::default(),
-            spare_copies: SpareCopies::default(),
+            standing: Arc::default(),
             stamped_micros: AtomicU64::default(),
             is_sealed: AtomicBool::default(),
             fetching: Mutex::default(),
@@ -254,8 +254,8 @@ impl InferenceLog {
         tasks.supervise("handover", move || Arc::clone(&restarted).withdraw_handovers());
         let watching = Arc::clone(&record);
         tasks.supervise("free space", move || Arc::clone(&watching).watch_free_space());
-        let renewing = Arc::clone(&record);
-        tasks.supervise("spare copies", move || Arc::clone(&renewing).renew_spare_copies());
+        let copying = Arc::clone(&record);
+        tasks.supervise("standing copies", move || Arc::clone(&copying).run_standing_copies());
         drift::start(&record, reports, &tasks);
         Ok(Self { record, tasks: Arc::new(tasks) })
     }

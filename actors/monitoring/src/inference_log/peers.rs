@@ -26,6 +26,7 @@ use tokio_util::io::ReaderStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::backgrounds::BACKGROUNDS;
+use super::copies::copy_space::Spare;
 use super::copies::copy_stamps::{Stamps, stamp_from_wire, stamps_from_wire, stamps_to_wire};
 use super::copies::transfer::{CopyError, LIST_BYTES_MAX, client, stays_in_folder};
 use super::node_log::{InferenceLogError, InferenceLogInner};
@@ -73,7 +74,10 @@ impl PeerRecord for PeerRecordService {
         request: Request<RecordFilesRequest>,
     ) -> Result<Response<RecordFilesResponse>, Status> {
         let record = self.record()?;
-        let RecordFilesRequest { copy_of, only } = request.into_inner();
+        let RecordFilesRequest { copy_of, only, skips_flush } = request.into_inner();
+        if copy_of == OWN_TABLES && !skips_flush {
+            record.write().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        }
         let choice = TableChoice::from_wire(only);
         let listing = match copy_of {
             OWN_TABLES => record.list_own_tables(&choice).await,
@@ -90,29 +94,33 @@ impl PeerRecord for PeerRecordService {
         Ok(Response::new(ListCopiesResponse { copies: stamps_to_wire(&stamps) }))
     }
 
-    /// Copies the tables of a node that is leaving the cluster. If the disk is full, frees space and tries once more.
+    /// Updates a standing copy, or copies the tables of a node that is leaving the cluster. If the disk is too full for
+    /// the latter, frees space and tries once more.
     async fn take_over(
         &self,
         request: Request<TakeOverRequest>,
     ) -> Result<Response<TakeOverResponse>, Status> {
         let record = self.record()?;
-        let leaving = NodeId::new(request.into_inner().node_id);
+        let TakeOverRequest { node_id, only_log_of } = request.into_inner();
+        if only_log_of != 0 {
+            let update = record.update_standing_copy(NodeId::new(node_id), NodeId::new(only_log_of));
+            return Ok(Response::new(Box::pin(update).await?));
+        }
+
+        let leaving = NodeId::new(node_id);
         let mut outcome = record.take_over(leaving).await;
         if matches!(outcome, Err(CopyError::DiskFull(_))) {
-            if let Err(error) = record.drop_copies().await {
+            if let Err(error) = record.drop_copies(Spare::All).await {
                 tracing::warn!(%error, "cannot delete all spare copies to free space for a handover");
             }
             outcome = record.take_over(leaving).await;
         }
-        match outcome {
-            Ok(()) => Ok(Response::new(TakeOverResponse {})),
-            Err(CopyError::DiskFull(full)) => {
-                // This node refuses the handover, so it need not protect its copy from deletion.
-                record.custody.lock().remove(&leaving);
-                Err(Status::resource_exhausted(full.to_string()))
-            }
-            Err(CopyError::Failed(reason)) => Err(Status::unavailable(reason)),
+        if matches!(outcome, Err(CopyError::DiskFull(_))) {
+            // This node refuses the handover, so it need not protect its copy from deletion.
+            record.custody.lock().remove(&leaving);
         }
+        outcome?;
+        Ok(Response::new(TakeOverResponse { is_unfinished: false }))
     }
 
     async fn note_change(
@@ -189,7 +197,7 @@ impl PeerRecord for PeerRecordService {
         let record = self.record()?;
         let ForgetHereRequest { model, condition, only_copies } = request.into_inner();
         let forgotten = if only_copies {
-            record.drop_copies().await.map(|()| 0)
+            record.drop_copies(Spare::FromQueries).await.map(|()| 0)
         } else {
             record.forget(&model, condition).await
         };
@@ -219,6 +227,15 @@ fn response_with(requests: &[(String, MatchedRequest)]) -> FindHereResponse {
 
 fn json(value: &impl serde::Serialize) -> Bytes {
     serde_json::to_vec(value).unwrap_or_default().into()
+}
+
+impl From<CopyError> for Status {
+    fn from(error: CopyError) -> Self {
+        match error {
+            CopyError::DiskFull(full) => Self::resource_exhausted(full.to_string()),
+            CopyError::Failed(reason) => Self::unavailable(reason),
+        }
+    }
 }
 
 impl From<InferenceLogError> for Status {
@@ -289,7 +306,7 @@ pub(super) async fn erase(peers: &Peers, node: NodeId, erasure: &Erasure) -> Res
     Ok(counts.into_iter().filter_map(known).collect())
 }
 
-/// Asks another node to delete its copies of other nodes' tables.
+/// Asks another node to delete the copies that its queries have made.
 pub(super) async fn drop_copies(peers: &Peers, node: NodeId) -> Result<(), String> {
     let request = ForgetHereRequest { only_copies: true, ..ForgetHereRequest::default() };
     await_erasure(peers, node, client(peers, node)?.forget_here(request)).await.map(drop)

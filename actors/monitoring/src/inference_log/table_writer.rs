@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use starling_domain::NodeId;
+use starling_domain::{CopyStamp, NodeId};
 use starling_engine::process::thread_priority::Priority;
 
 use super::node_log::{InferenceLogError, InferenceLogInner, work};
@@ -22,6 +22,8 @@ const TRIES_MAX: u32 = 3;
 pub(super) struct WriterState {
     /// Number of writes since the tables were last compacted.
     pub(super) commits: u32,
+    /// The stamp from before the last complete flush. The tables have everything that was logged by then.
+    pub(super) flushed: Option<CopyStamp>,
     /// A journal file that could not be written to the tables, and the number of tries.
     stuck: Option<(PathBuf, u32)>,
 }
@@ -39,19 +41,17 @@ impl WriterState {
 }
 
 impl InferenceLogInner {
-    /// At each interval, flushes the journal, resends erasures that other nodes have missed, and has this node's tables
-    /// copied if it is draining. Runs until the node stops.
+    /// At each interval, flushes the journal, has the standing copies updated, and resends erasures that other nodes
+    /// have missed. Runs until the node stops.
     pub(super) async fn run_writer(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.config.interval).await;
             if let Err(error) = self.flush_journal(FlushReason::Timer).await {
                 tracing::warn!(%error, "predictions wait in the journal; trying again");
             }
+            self.standing.is_due.notify_one();
             if let Err(error) = self.send_pending_erasures().await {
                 tracing::warn!(%error, "another node still has data that is to be erased; trying again");
-            }
-            if let Err(error) = self.copy_while_draining().await {
-                tracing::warn!(%error, "this draining node has the only copy of some logged rows; trying again");
             }
         }
     }
@@ -64,6 +64,7 @@ impl InferenceLogInner {
     /// Writes all finished journal files to the tables, or forwards them if this node keeps no tables.
     async fn flush_journal(&self, flush_reason: FlushReason) -> Result<(), InferenceLogError> {
         let mut writing = self.writing.lock().await;
+        let stamp = self.next_stamp();
         self.journal.seal().await;
         let mut segments_per_write = if self.forwards_journal() { 1 } else { SEGMENTS_AT_ONCE };
         let mut batch_job_files = self.accepted_batches().await?;
@@ -78,6 +79,7 @@ impl InferenceLogInner {
 
             if segments.is_empty() {
                 if batch_job_files.is_empty() {
+                    writing.flushed = Some(stamp);
                     return Ok(());
                 }
                 // Continue with the predictions of batch jobs. Their files move into the journal a few at a time,

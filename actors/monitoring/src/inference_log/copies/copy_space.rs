@@ -10,12 +10,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use starling_domain::NodeId;
 use starling_raft::artifacts::{DiskFull, check_space, reserve_of};
 
 use super::CopyReport;
+use super::standing::is_standing;
 use crate::inference_log::node_log::InferenceLogInner;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Selects the copies to delete, among those that can be fetched again from their nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Spare {
+    /// All but the standing copies.
+    FromQueries,
+    All,
+}
 
 /// Checks the space for the rest of a transfer. The folder need not exist yet. `check_space` always keeps one reserve
 /// free. A second one is added unless `is_own`, which means that the node is restoring its own tables.
@@ -25,6 +35,14 @@ pub(super) fn check_transfer(folder: &Path, bytes: u64, is_own: bool) -> io::Res
 }
 
 impl InferenceLogInner {
+    pub(super) fn is_spare(&self, node: NodeId, spare: Spare) -> bool {
+        let copy = self.copy_of(node);
+        match spare {
+            Spare::FromQueries => !is_standing(&copy),
+            Spare::All => true,
+        }
+    }
+
     /// Runs until the node stops.
     pub(crate) async fn watch_free_space(self: Arc<Self>) {
         loop {
@@ -33,7 +51,7 @@ impl InferenceLogInner {
             // Once the Raft log records a node's handover, that record protects its copy until the node starts again.
             self.custody.lock().retain(|node, _| state.members.handovers.stamp(*node).is_none());
             let is_short = matches!(check_space(&self.folder, reserve_of(&self.folder) / 2), Ok(Err(_)));
-            if is_short && let Err(error) = self.drop_copies().await {
+            if is_short && let Err(error) = self.drop_copies(Spare::All).await {
                 tracing::warn!(%error, "the disk is nearly full, and spare copies of the inference log cannot be deleted");
             }
         }

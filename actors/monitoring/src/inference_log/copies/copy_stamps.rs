@@ -1,5 +1,5 @@
 //! Tracks how recent each table is in a copy of a node's inference log. Does no I/O.
-//! A stamp is the boot number and time at which a node listed its tables.
+//! A stamp is the boot number and time of the last flush before a node listed its tables.
 
 use std::collections::BTreeMap;
 

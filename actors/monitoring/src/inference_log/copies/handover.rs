@@ -75,6 +75,7 @@ impl InferenceLog {
     /// handover itself would.
     pub async fn copy_ahead(&self) -> Result<(), HandoverError> {
         self.record.copy_to_custodian().await?;
+        let _ = self.record.send_pending_erasures().await;
         self.record.check_nothing_is_left()
     }
 
@@ -148,16 +149,6 @@ impl InferenceLogInner {
         Ok(irreplaceable_copies.chain([own]).any(|folder| has_tables(&folder)))
     }
 
-    /// Called each time the journal is flushed, so that a large inference log is copied long before the node stops.
-    pub(crate) async fn copy_while_draining(&self) -> Result<(), HandoverError> {
-        let state = self.consensus.applied().state;
-        let is_draining = state.members.get(self.consensus.node_id()).is_some_and(|me| me.draining);
-        if is_draining && self.has_local_tables()? {
-            self.copy_to_custodian().await?;
-        }
-        Ok(())
-    }
-
     /// Flushes the journal, and asks the staying members in turn to copy this node's tables, until one has the space.
     async fn copy_to_custodian(&self) -> Result<(), HandoverError> {
         self.write().await?;
@@ -179,7 +170,7 @@ impl InferenceLogInner {
             let mut client = client(&self.peers, to).map_err(failed)?;
 
             // The call needs no timeout, because the transfer of each file has its own.
-            let call = client.take_over(TakeOverRequest { node_id: me.get() });
+            let call = client.take_over(TakeOverRequest { node_id: me.get(), only_log_of: 0 });
             match while_healthy(&self.peers, to, Box::pin(call)).await.map_err(failed)? {
                 Ok(_) => return Ok(()),
                 Err(status) if status.code() == Code::ResourceExhausted => {

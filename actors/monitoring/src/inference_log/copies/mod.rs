@@ -4,18 +4,18 @@
 //! node. Those of an unreachable or removed node are fetched from the member with the newest copy, so that a query
 //! gives the same result on every node. The member from which tables are fetched is called their holder.
 //!
-//! A stamp says how recent a copy is: it is the boot number and time at which the original node listed its tables. In a
+//! A stamp says how recent a copy is: it is the boot number and time of the original node's last flush. In a
 //! handover, a leaving node has its tables copied one last time. An ordinary node is one that was not started as
 //! non-voting. The locks are always taken in the order `transferring`, `writing`, `copying`.
 
-mod copy_space;
+pub(crate) mod copy_space;
 pub(crate) mod copy_stamps;
 mod disk_mark;
 mod divergence;
 pub(crate) mod foreign_tables;
 pub(crate) mod handover;
 pub(crate) mod restored_disk;
-pub(crate) mod spare_copies;
+pub(crate) mod standing;
 pub(crate) mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,10 +31,12 @@ use starling_proto::peer::record_files_response::File;
 use starling_proto::peer::{RecordFilesResponse, TablesCopy};
 use starling_raft::test_speedup::shortened;
 
+use self::copy_space::Spare;
 use self::copy_stamps::{
     Stamps, TableStamps, for_absent_nodes, stamp_to_wire, stamps_from_wire, stamps_to_wire,
 };
 use self::disk_mark::OWNER;
+use self::standing::is_standing;
 use self::transfer::{CopyError, Existing, fetch_tables, is_data, listed};
 use super::node_log::{InferenceLogError, InferenceLogInner, add_models_with_tables, table};
 use super::peers::list_copies;
@@ -49,6 +51,10 @@ const INCOMING: &str = "incoming";
 const CHANGED: &str = "_changed";
 /// File with a copy's [`TableStamps`].
 const STAMP: &str = "_stamp";
+/// File that marks a standing copy: one that this node updates at each interval, as the custodian of its node.
+const STANDING: &str = "_standing";
+/// The files of a copy that the original tables do not have.
+const MARKERS: [&str; 4] = [STAMP, CHANGED, OWNER, STANDING];
 /// File that marks the copy of a removed node as having no rows. Queries and other nodes no longer get to see it.
 const EMPTY: &str = "_empty";
 /// An empty copy keeps its stamp for this long. Otherwise it would be fetched again from a node that has not yet
@@ -151,7 +157,7 @@ impl InferenceLogInner {
         choice: &TableChoice,
     ) -> Result<RecordFilesResponse, CopyError> {
         let copy = self.copy_of(node);
-        let mut stamps = self.stamps_of(node).unwrap_or_default();
+        let stamps = self.stamps_of(node).unwrap_or_default();
         let holder = node;
         let listing = if let Some(unchanged) = read_change_marker(&copy, choice)? {
             // The copy has diverged. Stop any maintenance that uses it, and replace all chosen tables.
@@ -167,18 +173,27 @@ impl InferenceLogInner {
         } else {
             // The copy is just an earlier state of the original, so it is updated in its own folder.
             let existing = Existing::Earlier(&stamps);
-            let files_to_keep = [STAMP, CHANGED, OWNER];
-            fetch_tables(&self.peers, holder, node, &copy, choice, existing, &files_to_keep).await?
+            fetch_tables(&self.peers, holder, node, &copy, choice, existing, &MARKERS).await?
         };
 
-        if let Some(listed) = TableStamps::from_listing(&listing) {
-            // Drop the stamps of tables that no longer exist, so that those of deleted models do not pile up.
-            stamps.retain(|table| copy.join(table).exists());
-            stamps.merge(&listed.part(choice));
-            self.stamp_copy(node, &stamps)?;
-        }
-
+        self.stamp_from_listing(node, stamps, &listing, choice)?;
         Ok(listing)
+    }
+
+    /// Records that the chosen tables in the copy of `node`, which had `stamps`, now are those of `listing`.
+    fn stamp_from_listing(
+        &self,
+        node: NodeId,
+        mut stamps: TableStamps,
+        listing: &RecordFilesResponse,
+        choice: &TableChoice,
+    ) -> io::Result<()> {
+        let Some(listed) = TableStamps::from_listing(listing) else { return Ok(()) };
+        let copy = self.copy_of(node);
+        // Drop the stamps of tables that no longer exist, so that those of deleted models do not pile up.
+        stamps.retain(|table| copy.join(table).exists());
+        stamps.merge(&listed.part(choice));
+        self.stamp_copy(node, &stamps)
     }
 
     /// Fetches the chosen tables of `node` from `holder` that are newer there. The caller must hold `transferring`
@@ -252,6 +267,20 @@ impl InferenceLogInner {
         existing_copy: &Path,
         choice: &TableChoice,
     ) -> Result<(PathBuf, RecordFilesResponse), CopyError> {
+        let incoming = self.link_into_temp(node, existing_copy, choice)?;
+        let listing =
+            fetch_tables(&self.peers, holder, node, &incoming, choice, Existing::Diverged, &[]).await?;
+        sync_all(incoming.clone()).await?;
+        Ok((incoming, listing))
+    }
+
+    /// Returns the temporary folder for the tables of `node`, with links to the data files of `existing_copy`.
+    fn link_into_temp(
+        &self,
+        node: NodeId,
+        existing_copy: &Path,
+        choice: &TableChoice,
+    ) -> io::Result<PathBuf> {
         let incoming = self.folder.join(INCOMING).join(node.to_string());
         fs::create_dir_all(&incoming)?;
         for path in listed(existing_copy, choice)?.into_keys().filter(|path| is_data(path)) {
@@ -260,20 +289,18 @@ impl InferenceLogInner {
             // A file that cannot be linked is fetched.
             let _ = fs::hard_link(existing_copy.join(path), link);
         }
-        let listing =
-            fetch_tables(&self.peers, holder, node, &incoming, choice, Existing::Diverged, &[]).await?;
-        sync_all(incoming.clone()).await?;
-        Ok((incoming, listing))
+        Ok(incoming)
     }
 
-    /// Lists this node's chosen tables, with everything that it has served until now.
+    /// Lists this node's chosen tables, with the stamp of its last flush.
     pub(super) async fn list_own_tables(
         &self,
         choice: &TableChoice,
     ) -> Result<RecordFilesResponse, InferenceLogError> {
-        let stamp = self.next_stamp();
-        self.write().await?;
-        let _writing = self.writing.lock().await;
+        let writing = self.writing.lock().await;
+        let unflushed =
+            || InferenceLogError::Failed("no flush has succeeded since the node started".to_owned());
+        let stamp = writing.flushed.ok_or_else(unflushed)?;
         let tables = self.own_tables();
         let mut copies = self.kept_copies()?;
         copies.values_mut().for_each(|stamps| stamps.retain(|table| choice.has(table)));
@@ -369,6 +396,8 @@ impl InferenceLogInner {
         if node_of(copy).is_some_and(|node| self.consensus.applied().state.members.get(node).is_some()) {
             let stamps = read_stamps(copy);
             let now = starling_timing::unix_micros();
+            // The node's own retention reaches a standing copy with each update.
+            let age = if is_standing(copy) { age.max(self.config.interval * 3) } else { age };
             let age = starling_timing::as_micros(age);
             tables.retain(|table| stamps.get(table).at.as_unix_micros().abs_diff(now) >= age);
         }
@@ -405,16 +434,15 @@ impl InferenceLogInner {
         self.custody.lock().insert(node, Instant::now());
     }
 
-    /// Deletes the copies that can be fetched again from their nodes. The caller must hold `copying`.
+    /// Deletes the `spare` copies, which can be fetched again from their nodes. The caller must hold `copying`.
     ///
     /// A node that has just failed counts as healthy for some seconds, so a copy is deleted only after its node has
     /// responded to a probe. Returns the nodes that did not respond. Their copies stay, although [`Self::kept_copies`]
     /// does not list them.
-    pub(super) async fn drop_replaceable_copies(&self) -> io::Result<Vec<NodeId>> {
-        self.spare_copies.postpone();
+    pub(super) async fn drop_replaceable_copies(&self, spare: Spare) -> io::Result<Vec<NodeId>> {
         let kept = self.kept_copies()?;
         let mut nodes: Vec<NodeId> = self.copies()?.into_iter().filter_map(|copy| node_of(&copy)).collect();
-        nodes.retain(|node| !kept.contains_key(node));
+        nodes.retain(|node| !kept.contains_key(node) && self.is_spare(*node, spare));
         let probe = |node: NodeId| async move {
             let is_replaceable =
                 !has_tables(&self.copy_of(node)) || list_copies(&self.peers, node).await.is_ok();
@@ -429,7 +457,6 @@ impl InferenceLogInner {
             if is_replaceable {
                 let copy = self.copy_of(node);
                 self.upkeep.release_copies().await;
-                self.spare_copies.note_deleted(node, tables_in(&copy, &TableChoice::All).unwrap_or_default());
                 self.deleted_copies.fetch_add(has_tables(&copy).into(), Ordering::SeqCst);
                 repeat_while_not_empty(|| fs::remove_dir_all(&copy))?;
             } else {
@@ -442,6 +469,17 @@ impl InferenceLogInner {
     /// Deletes the files of interrupted transfers. The caller must hold `transferring`.
     pub(super) fn drop_incoming(&self) -> io::Result<()> {
         ignore_not_found(fs::remove_dir_all(self.folder.join(INCOMING)))
+    }
+
+    /// Deletes the partly downloaded files inside copies, which no erasure can search. The caller must hold
+    /// `transferring` and `copying`.
+    pub(super) fn drop_partial_files(&self) -> io::Result<()> {
+        for copy in self.copies()? {
+            for path in listed(&copy, &TableChoice::All)?.into_keys().filter(|path| path.ends_with(".part")) {
+                ignore_not_found(fs::remove_file(copy.join(path)))?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -558,9 +596,14 @@ fn replace(copy: &Path, new: &Path) -> io::Result<()> {
 
 /// Syncs a folder and everything in it. The two folders above it are synced too, so that its path survives a crash.
 pub(super) async fn sync_all(folder: PathBuf) -> io::Result<()> {
+    let files = Vec::from_iter(listed(&folder, &TableChoice::All)?.into_keys());
+    sync_files(folder, files).await
+}
+
+/// Like [`sync_all`], but only for these files below the folder.
+async fn sync_files(folder: PathBuf, files: Vec<String>) -> io::Result<()> {
     let sync = move || {
-        let files = listed(&folder, &TableChoice::All)?;
-        let below = files.keys().flat_map(|path| Path::new(path).ancestors()).map(|path| folder.join(path));
+        let below = files.iter().flat_map(|path| Path::new(path).ancestors()).map(|path| folder.join(path));
         let above = folder.ancestors().skip(1).take(2).map(Path::to_owned);
         let paths = std::collections::BTreeSet::from_iter(below.chain(above));
         paths.into_iter().try_for_each(|path| match fs::File::open(path) {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use futures::TryStreamExt;
@@ -33,7 +33,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of tries of a transfer. It starts again if compaction or an erasure changes the tables meanwhile, but
 /// keeps the data files that it has already downloaded.
-const TRIES_MAX: usize = 3;
+pub(super) const TRIES_MAX: usize = 3;
 /// The value of `copy_of` that requests the peer's own tables.
 const PEER_TABLES: u64 = 0;
 pub(crate) const DELTA_LOG: &str = "_delta_log";
@@ -94,15 +94,13 @@ pub(super) async fn fetch_tables(
     existing: Existing<'_>,
     kept: &[&str],
 ) -> Result<RecordFilesResponse, CopyError> {
-    let copy_of = if holder == node { PEER_TABLES } else { node.get() };
-    let restores_own_tables = node == peers.identity().node_id;
-    let mut source = Source { client: client(peers, holder)?, copy_of, restores_own_tables };
+    let mut source = Source::new(peers, holder, node)?;
     let transfer = async {
         for _ in 0..TRIES_MAX {
             let listing = source.list(choice).await?;
             let is_complete = source.fetch_all(&listing, folder, choice, existing, kept).await?;
             // The holder may have replaced a copy during the download, so a copy is listed again and compared.
-            if is_complete && (copy_of == PEER_TABLES || source.list(choice).await? == listing) {
+            if is_complete && (holder == node || source.list(choice).await? == listing) {
                 return Ok(listing);
             }
         }
@@ -118,24 +116,50 @@ pub(crate) async fn fetch_background(
     sha256: &str,
     folder: &Path,
 ) -> Result<(), String> {
-    let mut source =
-        Source { client: client(peers, node)?, copy_of: PEER_TABLES, restores_own_tables: false };
+    let mut source = Source::new(peers, node, node).map_err(|error| error.to_string())?;
     let path = format!("{BACKGROUNDS}/{sha256}");
     let fetched = while_healthy(peers, node, Box::pin(source.fetch(&path, None, folder))).await?;
     fetched.map(drop).map_err(|error| error.to_string())
 }
 
-struct Source {
+pub(super) struct Source {
     client: PeerRecordClient<PeerChannel>,
     /// The node whose copy is requested, or [`PEER_TABLES`].
     copy_of: u64,
     /// Whether this node restores its own tables from the holder's copy. It then needs a smaller reserve of disk space.
     restores_own_tables: bool,
+    /// Whether the holder lists its tables without flushing its journal first.
+    pub(super) skips_flush: bool,
+    /// [`Self::fetch_all`] stops after the first data file that ends later than this.
+    pub(super) pause_at: Option<Instant>,
+    /// The paths of the files that were downloaded so far.
+    pub(super) downloaded: Vec<String>,
 }
 
 impl Source {
-    async fn list(&mut self, choice: &TableChoice) -> Result<RecordFilesResponse, CopyError> {
-        let listing = self.client.files(RecordFilesRequest { copy_of: self.copy_of, only: choice.to_wire() });
+    /// The source of the tables of `node` on `holder`.
+    pub(super) fn new(peers: &Peers, holder: NodeId, node: NodeId) -> Result<Self, CopyError> {
+        Ok(Self {
+            client: client(peers, holder)?,
+            copy_of: if holder == node { PEER_TABLES } else { node.get() },
+            restores_own_tables: node == peers.identity().node_id,
+            skips_flush: false,
+            pause_at: None,
+            downloaded: Vec::new(),
+        })
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.pause_at.is_some_and(|at| Instant::now() >= at)
+    }
+
+    pub(super) async fn list(&mut self, choice: &TableChoice) -> Result<RecordFilesResponse, CopyError> {
+        let request = RecordFilesRequest {
+            copy_of: self.copy_of,
+            only: choice.to_wire(),
+            skips_flush: self.skips_flush,
+        };
+        let listing = self.client.files(request);
         let listing = tokio::time::timeout(LIST_TIMEOUT, listing).await;
         let mut listing = listing.map_err(|_| format!("no answer within {LIST_TIMEOUT:?}"))??.into_inner();
         // An earlier release leaves `models` empty and ignores `choice`, so the list is completed and filtered here.
@@ -146,8 +170,8 @@ impl Source {
     }
 
     /// Downloads the listed files that are missing or may have changed, and then deletes the obsolete local files.
-    /// Returns false if the holder deleted a file after listing it.
-    async fn fetch_all(
+    /// Returns false if the holder deleted a file after listing it, or if the transfer is paused.
+    pub(super) async fn fetch_all(
         &mut self,
         listing: &RecordFilesResponse,
         folder: &Path,
@@ -181,6 +205,11 @@ impl Source {
             space_needed = space_needed.saturating_sub(added_bytes);
             // The size is checked only for data files, because other files may have changed since they were listed.
             if !self.fetch(path, is_data(path).then_some(size_bytes), folder).await? {
+                return Ok(false);
+            }
+            self.downloaded.push(path.clone());
+            // The Delta log is never left halfway, because the next call may have to fetch all of it again.
+            if is_data(path) && self.is_paused() {
                 return Ok(false);
             }
         }
