@@ -8,12 +8,17 @@ round while it serves this one. If the move outlasts the load, the round lasts u
 
 A second node keeps its timer. `starling bench` sends it requests on a schedule, at half the highest rate that it reaches
 with logging, and measures their latency without logging and then with it.
+
+Finally a node gets an idle custodian, which keeps the standing copy of its log. The custodian's CPU time under load is
+compared with that of an equally long idle period.
 """
 
 import argparse
 import json
 import os
+import re
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -27,11 +32,13 @@ import models
 from load import Request, print_row, ratio_cells
 from servers import cpu_seconds
 
-from node import HANG_SECONDS, Node
+from node import HANG_SECONDS, Node, eventually
 
 CONNECTIONS = 32
 TARGET = 0.72
 ADDED_P99_TARGET_MS = 2
+COPY_CPU_TARGET_US = 1.5
+COPY_TRAFFIC_TARGET = 4
 
 
 @contextmanager
@@ -123,22 +130,69 @@ def measure_latency(node: Any, seconds: int) -> None:
     print(f"\nLogging adds {added:.2f} ms to p99 (target ≤ {ADDED_P99_TARGET_MS} ms{verdict}).")
 
 
+def received_bytes(node: Any) -> int:
+    """The bytes that the node's open TCP connections have received."""
+    sockets = subprocess.check_output(["ss", "--tcp", "--info", "--processes", "--oneline"], text=True)
+    own = (line for line in sockets.splitlines() if f"pid={node.process_id()}," in line)
+    return sum(int(count) for line in own for count in re.findall(r"bytes_received:(\d+)", line))
+
+
+def measure_copy(node: Any, custodian: Any, seconds: int) -> None:
+    request = Request(int(node.rest.rsplit(":", 1)[1]), "/v1/models/logged:predict", models.request_rows("pipeline", 1))
+    stamp = custodian.data / f"record/copies/{node.node_id()}/_stamp"
+
+    def wait_for_copy() -> None:
+        now_us = time.time_ns() // 1_000
+        eventually("the log is copied", lambda: stamp.exists() and int(stamp.read_text().split()[1]) > now_us, 300)
+
+    request.send()
+    wait_for_copy()
+    started, cpu_before, bytes_before = time.monotonic(), cpu_seconds(custodian.process_id()), received_bytes(custodian)
+    rows, _ = request.repeat(CONNECTIONS, seconds)
+    wait_for_copy()
+    cpu_after, received = cpu_seconds(custodian.process_id()), received_bytes(custodian) - bytes_before
+    time.sleep(time.monotonic() - started)
+    idle_cpu = cpu_seconds(custodian.process_id()) - cpu_after
+    table_bytes = sum(file.stat().st_size for file in (node.data / "record/tables").rglob("*") if file.is_file())
+
+    print(f"\nThe standing copy of {rows:,} rows:\n\n| The custodian's | Measured | Target |\n|---|--:|---|")
+    for title, measured, target in [
+        (
+            "CPU time per row above its idle use, in µs",
+            (cpu_after - cpu_before - idle_cpu) / rows * 1e6,
+            COPY_CPU_TARGET_US,
+        ),
+        ("received bytes per byte of the tables", received / table_bytes, COPY_TRAFFIC_TARGET),
+    ]:
+        print_row(title, f"{measured:.2f}", f"≤ {target}{'' if measured <= target else ', **missed**'}")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path, help="keeps the trained model")
     parser.add_argument("--quick", action="store_true", help="one round of two seconds")
-    parser.add_argument("--only", choices=["rate", "latency"])
+    parser.add_argument("--only", choices=["rate", "latency", "copy"])
     parser.add_argument("--latency-seconds", type=int, default=180, help="for each of logging off and on")
     options = parser.parse_args()
     file = models.trained("pipeline", options.folder) / "model.joblib"
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     os.environ["STARLING_PYTHON_ENV"] = "PYTHONPATH"
-    if options.only != "latency":
+    if options.only in (None, "rate"):
         with serving(file, "--record-interval", "1h") as node:
             measure_rate(node, *((1, 2) if options.quick else (11, 5)))
-    if options.only != "rate":
+    if options.only in (None, "latency"):
         with serving(file) as node:
             measure_latency(node, 2 if options.quick else options.latency_seconds)
+    if options.only in (None, "copy"):
+        # With this interval, the load spans a merge of small files, which the custodian then fetches too.
+        flags = ("--record-interval", "5s")
+        with serving(file, *flags) as node:
+            custodian = Node("--log-level", "error", "--join", node.peer, *flags)
+            try:
+                custodian.run("status", "--wait")
+                measure_copy(node, custodian, 2 if options.quick else 120)
+            finally:
+                custodian.stop()
 
 
 if __name__ == "__main__":

@@ -72,7 +72,7 @@ class Cluster(unittest.TestCase):
         tables = [pyarrow.parquet.read_table(pyarrow.BufferReader(data)) for data in files.values()]
         return {row["who"] for table in tables for row in table["kept"].to_pylist()}
 
-    def holders(self, node, since_us=1):
+    def holders(self, node, since_us):
         """The other members whose copy of all the node's tables is at least that recent. Runs no query."""
 
         def copied_at(holder):
@@ -81,10 +81,10 @@ class Cluster(unittest.TestCase):
 
         return [holder for holder in self.nodes if holder is not node and copied_at(holder) >= since_us]
 
-    def wait_for_copy(self, node):
-        """Returns the members that have copied everything that the node has logged until now."""
+    def wait_for_copy(self, node, on=None):
+        """Waits until that member, or any, has copied everything that the node has logged until now."""
         now_us = time.time_ns() // 1_000
-        return eventually("its log is copied", lambda: self.holders(node, now_us))
+        eventually("its log is copied", lambda: any(on in (None, holder) for holder in self.holders(node, now_us)))
 
     def remove(self, node, *flags, by=None):
         self.nodes = [other for other in self.nodes if other is not node]
@@ -207,12 +207,12 @@ class StandingCopies(Cluster):
         first, second, third = self.begin(3)
         for node, custodian in ((first, second), (second, third), (third, first)):
             self.log_on(node)
-            self.assertIn(custodian, self.wait_for_copy(node))
+            self.wait_for_copy(node, on=custodian)
 
         gone = []
-        # The first one hands over, and the next one is the only holder of its rows at first.
-        for old in (first, second, third, None):
-            old = old or self.nodes[0]
+        # The oldest node goes each time. The first one hands over, and the others are killed.
+        for _ in range(4):
+            old = self.nodes[0]
             self.wait_for_voters()
             self.log_on(old)
             if old is first:
@@ -225,6 +225,16 @@ class StandingCopies(Cluster):
             eventually("two disks have all their rows", lambda: all(len(self.newest_holders(it)) > 1 for it in gone))
         self.assert_logged_once()
 
+    @pytest.mark.long
+    def test_a_copy_that_nothing_refreshes_is_deleted(self):
+        reader, _, owner = sorted(self.begin(3), key=lambda node: int(node.node_id()), reverse=True)
+        self.log_on(owner)
+        self.assertEqual(self.ask(reader), (self.logged, ""))
+        copy = reader.data / f"record/copies/{owner.node_id()}"
+        os.utime(copy / "_stamp", (0, 0))
+        eventually("the copy is deleted", lambda: not copy.exists())
+        self.assertEqual(self.ask(reader), (self.logged, ""))
+
     def newest_holders(self, node):
         stamps = [contents_under(holder.data / "record", f"copies/{node.node_id()}/_stamp") for holder in self.nodes]
         return self.holders(node, max(int(text.split()[1]) for stamp in stamps for text in stamp.values()))
@@ -235,7 +245,7 @@ class StandingCopies(Cluster):
         self.wait_for_voters()
         erased = self.log_on(owner)
         kept = self.log_on(owner)
-        self.assertIn(custodian, self.wait_for_copy(owner))
+        self.wait_for_copy(owner, on=custodian)
         custodian.kill()
         done = third.attempt("forget", "m", "--where", f"kept.who = '{erased}'")
         self.assertEqual(done.returncode, 3, done.stderr)
@@ -527,6 +537,28 @@ class SmallDisks(Cluster):
         self.assert_removed_without_loss(self.remove(leaving, "--if-safe"))
         self.assertEqual([bool(self.copied_files(node, leaving)) for node in (*full, new)], [False, False, True])
         self.assertEqual(self.ask(new), (self.logged, ""))
+
+    @pytest.mark.long
+    def test_a_full_custodian_gives_up_its_copy_and_keeps_logging(self):
+        owner, custodian, last = sorted(self.begin(3, interval="1s"), key=lambda node: int(node.node_id()))
+        self.log_on(owner)
+        eventually("the custodian has a copy", lambda: self.copied_files(custodian, owner))
+        self.disks[custodian].shrink(free_reserves=1.3)
+        eventually("the copy is deleted", lambda: not self.copied_files(custodian, owner))
+        for node in (owner, custodian):
+            self.log_on(node)
+            self.wait_for_copy(node, on=last)
+        self.assertEqual(self.ask(last), (self.logged, ""))
+
+        self.disks[last].shrink(free_reserves=1.3)
+        status = lambda: " ".join(owner.attempt("status", "-o", "json").stdout.split())
+        eventually(
+            "it is reported", lambda: re.search(rf"log of node {owner.node_id()} cannot be copied: .*disk", status())
+        )
+        self.assertIn("logNotCopied", status())
+        for node in (custodian, last):
+            self.disks[node].enlarge()
+        eventually("the finding ends", lambda: "logNotCopied" not in status())
 
     @pytest.mark.long
     def test_a_spare_copy_gives_way_to_a_handover(self):

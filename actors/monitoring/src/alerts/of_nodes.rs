@@ -30,6 +30,12 @@ pub(super) fn findings(report: &NodeReport) -> Vec<Problem> {
         add("retentionFailing", reason, logs());
     }
 
+    if !report.uncopied_log.is_empty() {
+        let reason =
+            format!("it may have the only copy of some logged rows, because {}", report.uncopied_log);
+        add("logNotCopied", reason, "starling get nodes".to_owned());
+    }
+
     if !report.feedback_failure.is_empty() {
         add("feedbackFailing", format!("it refuses all feedback: {}", report.feedback_failure), logs());
     }

@@ -187,16 +187,19 @@ impl InferenceLog {
         let journal = Journal::start(folder.join("journal"), consensus.boot(), hasher, registry)?;
         inference.inference_logger().set_sink(Arc::clone(&journal) as _);
         let upkeep = Arc::new(Upkeep::default());
+        let standing = Arc::new(StandingCopies::default());
 
         // Add the problems of the inference log to this node's status reports.
         let reported_journal = Arc::clone(&journal);
         let reported_upkeep = Arc::clone(&upkeep);
+        let reported_standing = Arc::clone(&standing);
         let feedback_failure = feedback.failure();
         let reports = inference.reports();
         reports.add_section(move |report| {
             report.machine.get_or_insert_default().unrecorded = Some(reported_journal.recent_drops());
             report.unlogged_fields.extend(reported_journal.omissions.recent());
             report.failing_retention = reported_upkeep.problem();
+            report.uncopied_log = reported_standing.problem.lock().clone();
             report.feedback_failure = feedback_failure.get().cloned().unwrap_or_default();
         });
 
@@ -217,7 +220,7 @@ impl InferenceLog {
             upkeep,
             custody: parking_lot::Mutex::default(),
             deleted_copies: AtomicU64::default(),
-            standing: Arc::default(),
+            standing,
             stamped_micros: AtomicU64::default(),
             is_sealed: AtomicBool::default(),
             fetching: Mutex::default(),

@@ -95,7 +95,7 @@ impl PeerRecord for PeerRecordService {
     }
 
     /// Updates a standing copy, or copies the tables of a node that is leaving the cluster. If the disk is too full for
-    /// the latter, frees space and tries once more.
+    /// the latter, frees space and tries again.
     async fn take_over(
         &self,
         request: Request<TakeOverRequest>,
@@ -109,11 +109,13 @@ impl PeerRecord for PeerRecordService {
 
         let leaving = NodeId::new(node_id);
         let mut outcome = record.take_over(leaving).await;
-        if matches!(outcome, Err(CopyError::DiskFull(_))) {
-            if let Err(error) = record.drop_copies(Spare::All).await {
-                tracing::warn!(%error, "cannot delete all spare copies to free space for a handover");
+        for spare in [Spare::FromQueries, Spare::All] {
+            if matches!(outcome, Err(CopyError::DiskFull(_))) {
+                if let Err(error) = record.drop_copies(spare).await {
+                    tracing::warn!(%error, "cannot delete all spare copies to free space for a handover");
+                }
+                outcome = record.take_over(leaving).await;
             }
-            outcome = record.take_over(leaving).await;
         }
         if matches!(outcome, Err(CopyError::DiskFull(_))) {
             // This node refuses the handover, so it need not protect its copy from deletion.

@@ -12,16 +12,20 @@ use std::time::Duration;
 
 use starling_domain::NodeId;
 use starling_raft::artifacts::{DiskFull, check_space, reserve_of};
+use starling_raft::test_speedup::shortened;
 
-use super::CopyReport;
-use super::standing::is_standing;
+use super::{CopyReport, STAMP, STANDING};
 use crate::inference_log::node_log::InferenceLogInner;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The copy of a running node is deleted if nothing has refreshed it for this long, plus two intervals.
+const UNUSED_AFTER: Duration = Duration::from_hours(24);
 
 /// Selects the copies to delete, among those that can be fetched again from their nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Spare {
+    /// Those that nothing has refreshed for [`UNUSED_AFTER`].
+    Unused,
     /// All but the standing copies.
     FromQueries,
     All,
@@ -38,9 +42,39 @@ impl InferenceLogInner {
     pub(super) fn is_spare(&self, node: NodeId, spare: Spare) -> bool {
         let copy = self.copy_of(node);
         match spare {
-            Spare::FromQueries => !is_standing(&copy),
+            // A copy has no stamp until its first transfer is complete.
+            Spare::Unused if copy.join(STAMP).exists() => !self.is_recent(&copy.join(STAMP)),
+            Spare::Unused => !self.is_recent(&copy),
+            Spare::FromQueries => !self.is_standing(&copy),
             Spare::All => true,
         }
+    }
+
+    /// Whether this node keeps the copy up to date, as the custodian of its node.
+    pub(super) fn is_standing(&self, copy: &Path) -> bool {
+        self.is_recent(&copy.join(STANDING))
+    }
+
+    /// Whether the file exists, and was written within [`UNUSED_AFTER`].
+    fn is_recent(&self, file: &Path) -> bool {
+        let age_max = shortened(UNUSED_AFTER) + self.config.interval * 2;
+        let written = file.metadata().and_then(|metadata| metadata.modified());
+        written.is_ok_and(|written| written.elapsed().unwrap_or_default() < age_max)
+    }
+
+    /// Takes the locks only if there is a copy to delete, because a query may hold them for long.
+    pub(super) async fn drop_unused_copies(&self) -> io::Result<()> {
+        let kept = self.kept_copies()?;
+        if self
+            .all_stamps()?
+            .into_keys()
+            .any(|node| !kept.contains_key(&node) && self.is_spare(node, Spare::Unused))
+        {
+            let _transferring = self.transferring.lock().await;
+            let _copying = self.copying.lock().await;
+            self.drop_replaceable_copies(Spare::Unused).await?;
+        }
+        Ok(())
     }
 
     /// Runs until the node stops.
@@ -50,9 +84,12 @@ impl InferenceLogInner {
             let state = self.consensus.applied().state;
             // Once the Raft log records a node's handover, that record protects its copy until the node starts again.
             self.custody.lock().retain(|node, _| state.members.handovers.stamp(*node).is_none());
-            let is_short = matches!(check_space(&self.folder, reserve_of(&self.folder) / 2), Ok(Err(_)));
-            if is_short && let Err(error) = self.drop_copies(Spare::All).await {
-                tracing::warn!(%error, "the disk is nearly full, and spare copies of the inference log cannot be deleted");
+            // The standing copy goes last, because it may be the only other copy of its rows.
+            for spare in [Spare::FromQueries, Spare::All] {
+                let is_short = matches!(check_space(&self.folder, reserve_of(&self.folder) / 2), Ok(Err(_)));
+                if is_short && let Err(error) = self.drop_copies(spare).await {
+                    tracing::warn!(%error, "the disk is nearly full, and spare copies of the inference log cannot be deleted");
+                }
             }
         }
     }

@@ -36,7 +36,6 @@ use self::copy_stamps::{
     Stamps, TableStamps, for_absent_nodes, stamp_to_wire, stamps_from_wire, stamps_to_wire,
 };
 use self::disk_mark::OWNER;
-use self::standing::is_standing;
 use self::transfer::{CopyError, Existing, fetch_tables, is_data, listed};
 use super::node_log::{InferenceLogError, InferenceLogInner, add_models_with_tables, table};
 use super::peers::list_copies;
@@ -397,7 +396,7 @@ impl InferenceLogInner {
             let stamps = read_stamps(copy);
             let now = starling_timing::unix_micros();
             // The node's own retention reaches a standing copy with each update.
-            let age = if is_standing(copy) { age.max(self.config.interval * 3) } else { age };
+            let age = if self.is_standing(copy) { age.max(self.config.interval * 3) } else { age };
             let age = starling_timing::as_micros(age);
             tables.retain(|table| stamps.get(table).at.as_unix_micros().abs_diff(now) >= age);
         }

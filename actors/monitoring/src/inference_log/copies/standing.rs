@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -34,11 +33,15 @@ const STANDING_COPIES_SINCE: FeatureLevel = FeatureLevel::new(21);
 const REPLACED_AFTER: Duration = Duration::from_mins(10);
 /// A call ends after the data file that passes this time, because queries wait for its locks.
 const CALL_TIME: Duration = Duration::from_secs(5);
+/// `starling status` reports a log that no member has copied for this many intervals.
+const INTERVALS_UNREPORTED: u32 = 5;
 
 #[derive(Default)]
 pub(crate) struct StandingCopies {
     /// Notified after each periodic flush.
     pub(crate) is_due: Notify,
+    /// The reason why a log has not been copied for a while; empty if all have.
+    pub(crate) problem: parking_lot::Mutex<String>,
 }
 
 /// The last successful copy of one log.
@@ -46,11 +49,6 @@ struct LastCopy {
     custodian: Option<NodeId>,
     /// The time of the first attempt if none has succeeded.
     at: Instant,
-}
-
-/// Whether a node's custodian keeps this copy up to date.
-pub(super) fn is_standing(copy: &Path) -> bool {
-    copy.join(STANDING).exists()
 }
 
 impl InferenceLogInner {
@@ -61,13 +59,24 @@ impl InferenceLogInner {
             self.standing.is_due.notified().await;
             let logs = self.logs_to_copy();
             last_copies.retain(|node, _| logs.contains(node));
+            let mut problem = None::<String>;
             for node in logs {
                 let last = last_copies
                     .entry(node)
                     .or_insert_with(|| LastCopy { custodian: None, at: Instant::now() });
                 if let Err(error) = self.have_copied(node, last).await {
                     tracing::debug!(%node, %error, "the inference log of a node was not copied; trying again");
+                    if last.at.elapsed() >= self.config.interval * INTERVALS_UNREPORTED {
+                        problem.get_or_insert_with(|| {
+                            format!("the inference log of node {node} cannot be copied: {error}")
+                        });
+                    }
                 }
+            }
+            *self.standing.problem.lock() = problem.unwrap_or_default();
+
+            if let Err(error) = self.drop_unused_copies().await {
+                tracing::warn!(%error, "an unused copy of the inference log cannot be deleted");
             }
         }
     }
