@@ -1,0 +1,169 @@
+"""A rollout without `gates` rolls back a candidate that fails, and is held if the predictions are grossly different."""
+
+import itertools
+import json
+import random
+import tempfile
+import unittest
+from pathlib import Path
+
+import numpy as np
+import pytest
+import tritonclient.grpc as triton
+from receivers import StandIn
+from recorded_server import RecordedServer
+from tiny_releases import graph, status, status_once_stopped
+
+from node import Node, eventually
+
+CANARY = {"canary": {"steps": [{"weight": "50%", "pause": "1s"}, {"weight": "100%"}]}}
+# The first step lasts until a gate or a user ends it.
+OPEN_CANARY = {"canary": {"steps": [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]}}
+
+
+def setUpModule():
+    global folder, node
+    folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-default-gates-")))
+    node = Node()
+    unittest.addModuleCleanup(node.stop)
+    wait_for_features(node)
+
+
+def wait_for_features(server):
+    def is_accepted():
+        spec = {"strategy": CANARY, "gates": [{"similarOutputs": {}}]}
+        manifest = {"apiVersion": "starling/v1", "kind": "Template", "metadata": {"name": "probe"}, "spec": spec}
+        return server.attempt("apply", "-f", "-", text=json.dumps(manifest)).returncode == 0
+
+    eventually("the newest features are on", is_accepted)
+
+
+def scaled(factor):
+    return graph(folder, "price = Mul(a, factor)", "float[N] price", constants=f"float factor = {{{factor}}}")
+
+
+def start(server, name, stable, candidate, strategy, **fields):
+    server.serve(name, "v1", stable)
+    server.run("model", "push", name, candidate)
+    server.apply("Rollout", name, {"model": name, "to": "v2", "strategy": strategy, "interval": "200ms", **fields})
+
+
+def predict(server, name, key=None, **row):
+    code, _, text = server.post(f"/v1/models/{name}:predict", row, key and {"x-starling-key": key})
+    return code, json.loads(text)
+
+
+class DefaultGates(unittest.TestCase):
+    def setUp(self):
+        self.random = random.Random(1)
+
+    def test_a_candidate_that_fails_is_rolled_back(self):
+        def table(values):
+            constants = f"float[{len(values)}] scores = {{{', '.join(values)}}}"
+            return graph(folder, "score = Gather(scores, plan)", inputs="int64[N] plan", constants=constants)
+
+        start(node, "failing", table("1234"), table("12"), OPEN_CANARY)
+        text = status_once_stopped(node, "failing", lambda: predict(node, "failing", plan=3))
+        self.assertRegex(text, "rolled back.*error rate: v2 is at 100%.*limit 2%")
+        self.assertEqual(eventually("v1 serves", lambda: predict(node, "failing", plan=3)[1].get("score")), 4)
+
+    def test_different_outputs_hold_it_and_no_reason_quotes_a_prediction(self):
+        start(node, "cents", scaled(1), scaled(100), OPEN_CANARY)
+        text = status_once_stopped(node, "cents", lambda: predict(node, "cents", a=self.random.choice([7391, 8642])))
+        self.assertRegex(text, r", held,.*outputs differ: `price` is above \S+ in \S+ of v2's predictions")
+        self.assertIn("v2 keeps 50% of the traffic until you run `starling rollout abort cents`", text)
+        self.assertEqual(node.attempt("rollout", "status", "cents", "--wait").returncode, 8)
+
+        node.run("rollout", "abort", "cents")
+        stored = node.run("rollout", "history", "cents") + node.run("events")
+        self.assertIn("outputs differ", stored)
+        self.assertNotRegex(text + stored, r"\b(7,?391|8,?642|739,?100|864,?200)\b")
+
+    @pytest.mark.long
+    def test_a_class_that_the_version_does_not_declare_is_not_named(self):
+        def labels(second):
+            constants = f'string[2] names = {{"secret-a", "{second}"}}'
+            return graph(folder, "label = Gather(names, plan)", "string[N] label", "int64[N] plan", constants)
+
+        start(node, "words", labels("secret-b"), labels("secret-a"), OPEN_CANARY)
+        text = status_once_stopped(node, "words", lambda: predict(node, "words", plan=self.random.randrange(2)))
+        self.assertIn("outputs differ: one class is", text)
+        self.assertNotIn("secret", text + node.run("rollout", "history", "words") + node.run("events"))
+
+    @pytest.mark.long
+    def test_a_resumed_rollout_is_promoted_on_three_nodes(self):
+        nodes = [Node()]
+        self.addCleanup(nodes[0].stop)
+        for _ in range(2):
+            nodes.append(Node("--join", nodes[0].peer))
+            self.addCleanup(nodes[-1].stop)
+        wait_for_features(nodes[0])
+        start(nodes[1], "price", scaled(1), scaled(100), OPEN_CANARY)
+        # The leader gets no request, so all samples come from reports.
+        followers = itertools.cycle(nodes[1:])
+
+        def send():
+            self.assertEqual(predict(next(followers), "price", a=self.random.uniform(1, 2))[0], 200)
+
+        self.assertRegex(status_once_stopped(nodes[2], "price", send), ", held,.*outputs differ")
+        nodes[2].run("rollout", "resume", "price")
+        eventually("the difference is accepted", lambda: "accepted by a user" in status(nodes[2], "price"))
+        nodes[2].run("rollout", "promote", "price")
+        self.assertIn(", promoted,", status_once_stopped(nodes[2], "price", send))
+        for server in nodes:
+            self.assertEqual(predict(server, "price", a=1), (200, {"price": 100}))
+
+    @pytest.mark.long
+    def test_twenty_routing_keys_are_too_few_for_a_hold(self):
+        start(node, "regions", scaled(1), scaled(100), CANARY)
+        keys = itertools.cycle(range(20))
+        text = status_once_stopped(node, "regions", lambda: predict(node, "regions", f"region-{next(keys)}", a=1))
+        self.assertIn(", promoted,", text)
+
+    @pytest.mark.long
+    def test_the_contact_of_an_automation_is_notified_of_the_hold(self):
+        receiver = StandIn()
+        self.addCleanup(receiver.shutdown)
+        registry = RecordedServer({"/model.onnx": (200, "application/octet-stream", scaled(100).read_bytes())})
+        self.addCleanup(registry.stop)
+        node.serve("nightly", "v1", scaled(1))
+        node.apply("Contact", "team", {"webhook": {"url": receiver.url}})
+        node.apply("Template", "plain", {"strategy": OPEN_CANARY, "interval": "200ms"})
+        action = {"push": {"model": "nightly", "from": f"{registry.url}/model.onnx"}, "rollout": {"template": "plain"}}
+        node.apply("Automation", "nightly", {"when": {"webhook": {}}, "do": action, "notify": ["team"]})
+        node.run("automation", "run", "nightly")
+
+        def holds():
+            for _ in range(20):
+                predict(node, "nightly", a=self.random.uniform(1, 2))
+            return [body for _, body in receiver.of("/") if body["event"] == "held"]
+
+        [hold] = eventually("the hold is notified", holds)
+        self.assertIn("outputs differ: `price`", hold["why"])
+
+
+@pytest.mark.long
+class RefusedByCandidate(unittest.TestCase):
+    def start(self, name, strategy):
+        candidate = graph(folder, "score = Add(a, tenure)", inputs="float[N] a, float[N] tenure")
+        start(node, name, graph(folder, "score = Neg(a)"), candidate, strategy, newInputs=["tenure"])
+
+    def test_the_stable_version_serves_a_grpc_request_and_the_gate_fails(self):
+        self.start("grpc", OPEN_CANARY)
+        client = self.enterContext(triton.InferenceServerClient(node.grpc))
+        tensor = triton.InferInput("a", [1], "FP32").set_data_from_numpy(np.float32([40]))
+
+        def send():
+            result = client.infer("grpc", [tensor])
+            self.assertEqual(result.as_numpy("score").tolist(), [-40])
+            self.assertEqual(result.get_response().parameters["starling_version"].string_param, "v1")
+
+        self.assertRegex(status_once_stopped(node, "grpc", send), "rolled back.*error rate: v2 is at 100%")
+
+    def test_a_copy_without_the_new_input_fails_the_gate_of_a_shadow(self):
+        self.start("copied", {"shadow": {"for": "1h"}})
+
+        def send():
+            self.assertEqual(predict(node, "copied", a=40), (200, {"score": -40}))
+
+        self.assertRegex(status_once_stopped(node, "copied", send), "rolled back.*error rate: v2 is at 100%")
