@@ -20,6 +20,7 @@ use starling_reason::Reason;
 use super::model_log::ModelLog;
 use super::run_folder::RunFolder;
 use crate::VersionKey;
+use crate::process::memory_guard::Registration;
 use crate::process::process_groups::{Membership, ProcessGroups, group_bytes};
 
 /// Longest time that a killed process takes to end, unless the system itself hangs.
@@ -39,6 +40,8 @@ pub(crate) struct ModelProcess {
 struct ProcessExit {
     state: Mutex<State>,
     ended: Condvar,
+    /// Its `kill_reason` is set if the memory guard has killed the process.
+    guard: Registration,
 }
 
 #[derive(Default)]
@@ -71,7 +74,8 @@ impl ModelProcess {
 
         let child = spawn(command, child_socket, child_output)?;
         let group = Pid::from_child(&child);
-        let process_exit = Arc::new(ProcessExit { state: Mutex::default(), ended: Condvar::new() });
+        let guard = Registration::new(child.id());
+        let process_exit = Arc::new(ProcessExit { state: Mutex::default(), ended: Condvar::new(), guard });
         let membership = groups.add(group.as_raw_pid());
         let process = Self {
             group,
@@ -166,6 +170,7 @@ impl ProcessExit {
     fn watch(&self, mut child: Child, log: &ModelLog, folder: RunFolder) {
         let group = Pid::from_child(&child);
         let _ = retry_on_intr(|| waitid(WaitId::Pid(group), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT));
+        self.guard.release();
         let (status, is_killed_here) = {
             let mut state = self.state.lock();
             // Kill the remaining children before reaping the process, while the group's id cannot be reused yet.
@@ -173,9 +178,10 @@ impl ProcessExit {
             state.is_reaped = true;
             (child.wait(), state.is_killed_here)
         };
-        let ending = match status {
-            Ok(status) => describe(status, is_killed_here),
-            Err(error) => format!("nothing is known about its process: {error}"),
+        let ending = match (self.guard.kill_reason(), status) {
+            (Some(reason), _) => format!("its process has ended: {reason}"),
+            (None, Ok(status)) => describe(status, is_killed_here),
+            (None, Err(error)) => format!("nothing is known about its process: {error}"),
         };
         let last_output = log.last_error_lines();
         drop(folder);
