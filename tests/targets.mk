@@ -164,8 +164,8 @@ test-gpu: ## Test and measure this machine's first NVIDIA GPU. TENSORRT=1 uses T
 	$(GPU_ENVIRONMENT) python3 bench/gpu/measure.py
 
 .PHONY: test-deploy
-test-deploy: build packages-kubernetes $(HELM) $(COMPOSE) $(KUBERNETES)/bin/kube-apiserver ## Build and run the images, and check the Helm chart with a Kubernetes API server, and the Compose file (needs root, buildah and debootstrap)
-	PYTHONPATH=$(CACHE)/kubernetes:tests/support STARLING_BIN=$(CURDIR)/target/debug/starling HELM=$(HELM) COMPOSE=$(COMPOSE) \
+test-deploy: build packages-kubernetes packages-interop $(HELM) $(COMPOSE) $(KUBERNETES)/bin/kube-apiserver ## Build and run the images, and check the Helm chart with a Kubernetes API server, and the Compose file (needs root, buildah and debootstrap)
+	PYTHONPATH=$(CACHE)/kubernetes:$(CACHE)/interop:tests/support STARLING_BIN=$(CURDIR)/target/debug/starling HELM=$(HELM) COMPOSE=$(COMPOSE) \
 	    KUBERNETES=$(KUBERNETES) IMAGE_STORE=$(SHARED)/images \
 	    python3 -m unittest discover --start-directory tests/outside/deploy
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use serde::Serialize;
+use starling_engine::process::memory_guard::{MemoryKill, Registration};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{ChildStderr, Command};
 use tokio_util::codec::{FramedRead, LinesCodec};
@@ -28,6 +29,9 @@ pub enum ProcessError {
     /// The process was killed, or has crashed.
     #[error("{0}")]
     Died(String),
+    /// The memory guard has killed the process.
+    #[error("{0}")]
+    Memory(MemoryKill),
     /// The process printed nothing for too long, and was killed.
     #[error("it was silent for {0:?}")]
     Silent(Duration),
@@ -59,6 +63,8 @@ pub async fn run(
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| ProcessError::Spawn(error.to_string()))?;
+    // Declared after `child`, so that it is dropped before the process is reaped.
+    let guard = child.id().map(Registration::new);
 
     if let Some(stderr) = child.stderr.take() {
         tokio::spawn(log_lines(stderr, command.to_owned(), model.map(str::to_owned)));
@@ -83,11 +89,19 @@ pub async fn run(
         }
     }
 
+    let kill_reason = guard.and_then(|guard| {
+        guard.release();
+        guard.kill_reason()
+    });
     let status = child.wait().await.map_err(|error| died(&error))?;
 
     // The input stays open until here, because a process ends itself when its input ends.
     drop(stdin);
-    if status.success() { Ok(()) } else { Err(died(&format!("{status}; `starling logs` has its output"))) }
+    match kill_reason {
+        _ if status.success() => Ok(()),
+        Some(reason) => Err(ProcessError::Memory(reason)),
+        None => Err(died(&format!("{status}; `starling logs` has its output"))),
+    }
 }
 
 async fn log_lines(stderr: ChildStderr, worker: String, model: Option<String>) {

@@ -133,6 +133,9 @@ fn start(args: ServeArgs) -> Result<ExitAction, StartupError> {
         );
     }
 
+    starling_engine::process::memory_guard::start().map_err(|error| {
+        StartupError::Transient(format!("cannot start the memory guard's thread: {error}"))
+    })?;
     open_files::raise_limit(&settings);
     if let Err(error) = locale {
         tracing::warn!(%error, "this machine lacks the locale en_US.UTF-8; models that split text cannot be loaded");

@@ -13,6 +13,7 @@ use std::{fs, io};
 
 use prometheus::Registry;
 use starling_domain::{NodeId, State};
+use starling_engine::process::memory_guard::MemoryKill;
 use starling_proto::admin::AnswerFormat;
 use starling_proto::record::Entry;
 use starling_raft::cluster_node::ClusterNode;
@@ -155,6 +156,11 @@ impl From<ProcessError> for InferenceLogError {
     fn from(lost: ProcessError) -> Self {
         match lost {
             ProcessError::Died(reason) => Self::Died(reason),
+            // Other work has taken the memory. `Died` would blame the input, and quarantine a file of the journal.
+            ProcessError::Memory(MemoryKill::Limit { bytes, limit }) if bytes < limit / 4 => {
+                Self::Failed(lost.to_string())
+            }
+            ProcessError::Memory(reason) => Self::Died(reason.to_string()),
             ProcessError::Spawn(_) | ProcessError::Silent(_) => Self::Failed(lost.to_string()),
         }
     }

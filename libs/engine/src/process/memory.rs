@@ -15,6 +15,15 @@ pub struct GroupMemory {
     pub used: Option<u64>,
 }
 
+/// The distance to a hard limit.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Headroom {
+    /// See [`free_bytes`].
+    pub free: u64,
+    /// The hard limit of the group with the least free memory.
+    pub limit: u64,
+}
+
 /// Memory that this process may use: the limit of its control groups, or else the total memory of the
 /// machine. `None` if the kernel does not report it.
 pub fn memory_bytes() -> Option<u64> {
@@ -32,11 +41,15 @@ fn machine_bytes() -> Option<u64> {
 }
 
 /// Memory that this process can allocate before the kernel kills it; `None` without a hard limit. Cached files count as
-/// free, and so does swap space.
+/// free, and so does the swap space that its control groups may use.
 pub(crate) fn free_bytes() -> Option<u64> {
-    let free = free_in_groups(&read(Path::new("/proc/self/cgroup")), Path::new(CONTROL_GROUPS))?;
+    headroom().map(|headroom| headroom.free)
+}
+
+pub(super) fn headroom() -> Option<Headroom> {
     let swap_kibibytes = field(&read(Path::new("/proc/meminfo")), "SwapFree:").unwrap_or_default();
-    Some(free + swap_kibibytes as u64 * 1024)
+    let membership = read(Path::new("/proc/self/cgroup"));
+    headroom_in_groups(&membership, Path::new(CONTROL_GROUPS), swap_kibibytes as u64 * 1024)
 }
 
 /// The names of files, and of fields of `memory.stat`, in one version of control groups.
@@ -89,6 +102,23 @@ impl Group {
         let limits = self.bytes(self.names.hard_limit).into_iter().chain([parent_limit]).chain(other);
         limits.filter(|limit| (1..NO_LIMIT_FROM).contains(limit)).min()
     }
+
+    fn allocated(&self) -> u64 {
+        self.names.allocated.iter().map(|name| self.statistic(name)).sum()
+    }
+
+    /// The rest of version 2's limit on swap space.
+    fn free_swap(&self) -> Option<u64> {
+        Some(self.bytes("memory.swap.max")?.saturating_sub(self.bytes("memory.swap.current")?))
+    }
+
+    /// The rest of version 1's limit on the sum of memory and swap space.
+    fn free_with_swap(&self) -> Option<u64> {
+        let own_limit = self.bytes("memory.memsw.limit_in_bytes")?;
+        let limits = [own_limit, self.statistic("hierarchical_memsw_limit")];
+        let limit = limits.into_iter().filter(|limit| *limit > 0).min()?;
+        Some(limit.saturating_sub(self.allocated() + self.statistic("total_swap")))
+    }
 }
 
 /// A container may see its own group as `root` although `membership` has the path on the host. So some of these folders
@@ -124,12 +154,20 @@ fn strictest_group(membership: &str, root: &Path) -> Option<GroupMemory> {
     groups(membership, root).iter().filter_map(memory_of).min_by_key(|group| group.limit)
 }
 
-fn free_in_groups(membership: &str, root: &Path) -> Option<u64> {
-    let free_in = |group: &Group| {
-        let allocated = group.names.allocated.iter().map(|name| group.statistic(name)).sum();
-        Some(group.limit(None)?.saturating_sub(allocated))
-    };
-    groups(membership, root).iter().filter_map(free_in).min()
+/// `machine_swap` is the free swap space of the machine.
+fn headroom_in_groups(membership: &str, root: &Path, machine_swap: u64) -> Option<Headroom> {
+    let groups = groups(membership, root);
+    let limited = groups.iter().filter_map(|group| {
+        let limit = group.limit(None)?;
+        Some(Headroom { free: limit.saturating_sub(group.allocated()), limit })
+    });
+    let mut headroom = limited.min_by_key(|headroom| headroom.free)?;
+
+    if machine_swap > 0 {
+        let swap = groups.iter().filter_map(Group::free_swap).fold(machine_swap, u64::min);
+        headroom.free = groups.iter().filter_map(Group::free_with_swap).fold(headroom.free + swap, u64::min);
+    }
+    Some(headroom)
 }
 
 fn read(path: &Path) -> String {
@@ -158,6 +196,15 @@ mod tests {
                 "anon 400\nshmem 50\ninactive_file 50\nactive_file 130\nslab_reclaimable 20\n",
             ),
             ("pod/node/memory.max", "2000\n"),
+            ("pod/no-swap/memory.swap.max", "0\n"),
+            ("pod/no-swap/memory.swap.current", "0\n"),
+            ("pod/some-swap/memory.swap.max", "30\n"),
+            ("pod/some-swap/memory.swap.current", "10\n"),
+            ("pod/any-swap/memory.swap.max", "max\n"),
+            ("pod/any-swap/memory.swap.current", "10\n"),
+            ("memory/swap/memory.limit_in_bytes", "1000\n"),
+            ("memory/swap/memory.memsw.limit_in_bytes", "1050\n"),
+            ("memory/swap/memory.stat", "total_rss 400\ntotal_swap 20\n"),
             ("free/memory.max", "max\n"),
             ("free/memory.high", "max\n"),
             ("slowed/memory.max", "900\n"),
@@ -192,13 +239,21 @@ mod tests {
             assert_eq!(strictest_group(membership, root.path()), expected, "{membership}");
         }
 
-        for (membership, free) in [
-            ("0::/pod/node\n", Some(550)),
-            ("0::/slowed\n", Some(900)),
-            ("0::/free\n", None),
-            ("4:memory:/pod/on-the-host\n", Some(2500)),
+        for (membership, machine_swap, expected) in [
+            ("0::/pod/node\n", 0, Some((550, 1000))),
+            ("0::/slowed\n", 0, Some((900, 900))),
+            ("0::/free\n", 100, None),
+            ("0::/pod/node\n", 100, Some((650, 1000))),
+            ("0::/pod/no-swap\n", 100, Some((550, 1000))),
+            ("0::/pod/some-swap\n", 100, Some((570, 1000))),
+            ("0::/pod/any-swap\n", 100, Some((650, 1000))),
+            ("4:memory:/pod/on-the-host\n", 0, Some((2500, 3000))),
+            ("4:memory:/pod/on-the-host\n", 100, Some((2600, 3000))),
+            ("4:memory:/swap\n", 100, Some((630, 1000))),
+            ("4:memory:/swap\n", 10, Some((610, 1000))),
         ] {
-            assert_eq!(free_in_groups(membership, root.path()), free, "{membership}");
+            let expected = expected.map(|(free, limit)| Headroom { free, limit });
+            assert_eq!(headroom_in_groups(membership, root.path(), machine_swap), expected, "{membership}");
         }
     }
 }

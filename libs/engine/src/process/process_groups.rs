@@ -63,6 +63,16 @@ struct Process {
     ticks: u64,
 }
 
+/// A process that the memory guard may kill.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Descendant {
+    /// The registered process that it descends from, or its own PID.
+    pub root: i32,
+    pub group: i32,
+    /// See [`allocated_bytes`].
+    pub bytes: u64,
+}
+
 /// The sums over one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Measurement {
@@ -133,14 +143,52 @@ pub(crate) fn group_bytes(leader: i32) -> u64 {
     measure_groups(Path::new("/proc"), &[leader].into()).get(&leader).map_or(0, |group| group.bytes)
 }
 
+/// These processes, the members of the groups that they lead, and all their descendants, by PID. Blocking.
+pub(super) fn descendants(roots: &BTreeSet<i32>) -> BTreeMap<i32, Descendant> {
+    let all = all_processes(Path::new("/proc"));
+    let root_of = |pid: i32| {
+        let ancestors = std::iter::successors(Some(pid), |pid| Some(all.get(pid)?.parent));
+        let mut ids =
+            ancestors.take(ANCESTORS_MAX).filter_map(|pid| Some([pid, all.get(&pid)?.group])).flatten();
+        ids.find(|id| roots.contains(id))
+    };
+    let descendants = all.iter().filter_map(|(&pid, process)| {
+        Some((pid, Descendant { root: root_of(pid)?, group: process.group, bytes: allocated_bytes(pid)? }))
+    });
+    descendants.collect()
+}
+
+/// The resident memory of a process that the kernel cannot drop; `None` if the process is ending. PSS would divide
+/// shared pages, but takes too long to read.
+pub(super) fn allocated_bytes(pid: i32) -> Option<u64> {
+    let status = status(pid);
+    Some((field(&status, "RssAnon:")? + field(&status, "RssShmem:")?) as u64 * 1024)
+}
+
+pub(super) fn has_ended(pid: i32) -> bool {
+    let status = status(pid);
+    status.is_empty() || status.contains("\nState:\tZ")
+}
+
+/// Empty if there is no such process.
+fn status(pid: i32) -> String {
+    String::from_utf8_lossy(&std::fs::read(format!("/proc/{pid}/status")).unwrap_or_default()).into_owned()
+}
+
+fn all_processes(root: &Path) -> HashMap<i32, Process> {
+    let entries = std::fs::read_dir(root).into_iter().flatten().flatten();
+    let processes = entries.filter_map(|entry| {
+        let pid = entry.file_name().to_str()?.parse::<i32>().ok()?;
+        Some((pid, parse(&std::fs::read(entry.path().join("stat")).ok()?)?))
+    });
+    processes.collect()
+}
+
 /// Measures each group, by its leader. A process counts if it or an ancestor is in the group, because a worker
 /// may start a group of its own.
 fn measure_groups(root: &Path, leaders: &BTreeSet<i32>) -> HashMap<i32, Measurement> {
     let read = |pid: i32, file: &str| std::fs::read(root.join(pid.to_string()).join(file)).ok();
-    let entries = std::fs::read_dir(root).into_iter().flatten().flatten();
-    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    let all: HashMap<i32, Process> =
-        pids.filter_map(|pid| Some((pid, parse(&read(pid, "stat")?)?))).collect();
+    let all = all_processes(root);
     let mut members: HashMap<i32, Vec<i32>> = HashMap::new();
     for (pid, process) in &all {
         let ancestors = std::iter::successors(Some(process), |process| all.get(&process.parent));
@@ -206,6 +254,21 @@ mod tests {
             (20, Measurement { bytes: (150 + 160 + 40 + 3) << 10, ticks: 40 }),
         ];
         assert_eq!(measure_groups(root.path(), &[10, 20, 30].into()), expected.into());
+    }
+
+    #[test]
+    fn a_child_is_a_descendant_until_it_ends_and_its_parent_is_not() {
+        let mut child =
+            std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let pid = child.id().cast_signed();
+        let this_process = std::process::id().cast_signed();
+        assert_eq!(Vec::from_iter(descendants(&[pid].into()).into_keys()), [pid]);
+        assert_eq!(descendants(&[this_process].into())[&pid].root, this_process);
+        assert!(!has_ended(pid));
+
+        child.wait().unwrap();
+        assert!(has_ended(pid));
+        assert_eq!(allocated_bytes(pid), None);
     }
 
     #[test]
