@@ -2,10 +2,12 @@
 //!
 //! Runs and their partitions are stored as details of the job's resource.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde::Serialize;
 use starling_domain::resources::StatusUpdate;
 use starling_domain::{NodeId, ResourceCommand, State, VersionRef};
@@ -20,6 +22,7 @@ use starling_resources::peer_health::problem;
 use starling_serving::node_reports::NodeReports;
 use tokio::sync::watch;
 
+use super::lost_work::Members;
 use super::run::{Assignee, active_run};
 use super::scheduler::{
     ParsedJob, SchedulerTime, WorkerNode, access_problem, capacity_problem, next_steps, removed_consumers,
@@ -36,6 +39,8 @@ pub struct JobController {
     consensus: Consensus,
     reports: Arc<NodeReports>,
     health: watch::Receiver<ClusterHealth>,
+    /// When each node was last seen stopping or unreachable, if it has not reported since.
+    absent_at: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 /// Status of a job, as `starling get jobs` shows it.
@@ -53,7 +58,33 @@ struct JobStatus {
 
 impl JobController {
     pub fn new(cluster: &ClusterNode, reports: Arc<NodeReports>) -> Self {
-        Self { consensus: cluster.consensus.clone(), reports, health: cluster.peers.health() }
+        Self {
+            consensus: cluster.consensus.clone(),
+            reports,
+            health: cluster.peers.health(),
+            absent_at: Mutex::default(),
+        }
+    }
+
+    /// A restarted node is healthy before it reports. Its earlier report is left out, because work that went to the old
+    /// boot would lose a try.
+    fn current_reports(&self, health: &ClusterHealth) -> Vec<NodeReport> {
+        let mut absent_at = self.absent_at.lock();
+        absent_at.retain(|node, at| {
+            let age = at.elapsed();
+            age <= REPORT_AGE_MAX
+                && self.reports.latest(age).iter().all(|report| report.node_id != node.get())
+        });
+        let unreachable = health.problems.iter().filter(|(_, problem)| problem.is_network_problem());
+        let absent = unreachable.map(|(node, _)| node).chain(&health.stopping);
+        absent_at.extend(absent.map(|node| (*node, Instant::now())));
+
+        let mut reports = self.reports.latest(REPORT_AGE_MAX);
+        reports.retain(|report| {
+            let node = NodeId::new(report.node_id);
+            health.stopping.contains(&node) || !absent_at.contains_key(&node)
+        });
+        reports
     }
 }
 
@@ -64,19 +95,19 @@ impl Controller for JobController {
         let now =
             SchedulerTime { wall: Timestamp::now(), log_micros: self.consensus.log_time_now().as_micros() };
         let health = self.health.borrow().clone();
-        let reports = self.reports.latest(REPORT_AGE_MAX);
+        let reports = self.current_reports(&health);
         let workers = worker_nodes(state, &reports, &health);
-        let members = state.members.iter().map(|member| member.node_id);
-        let all_reported =
-            knows_locations(members.filter(|node| problem(&health, *node).is_none()), &reports);
+        let nodes = state.members.iter().map(|member| member.node_id);
+        let all_reported = knows_locations(nodes.filter(|node| problem(&health, *node).is_none()), &reports);
+        let members = Members::new(state, &reports, health);
         let state = Arc::clone(state);
         // Reconciling many jobs takes a while, and must not block the async threads that also run Raft.
-        tokio::task::spawn_blocking(move || decide(&state, &workers, all_reported, now)).await.unwrap_or_else(
-            |panic| {
+        tokio::task::spawn_blocking(move || decide(&state, &workers, &members, all_reported, now))
+            .await
+            .unwrap_or_else(|panic| {
                 tracing::error!(%panic, "jobs could not be reconciled; trying again");
                 Vec::new()
-            },
-        )
+            })
     }
 }
 
@@ -113,6 +144,7 @@ pub(super) fn knows_locations(mut nodes: impl Iterator<Item = NodeId>, reports: 
 fn decide(
     state: &State,
     workers: &[WorkerNode],
+    members: &Members,
     all_reported: bool,
     now: SchedulerTime,
 ) -> Vec<ResourceCommand> {
@@ -123,7 +155,7 @@ fn decide(
         ParsedJob::new(resource, job, version)
     };
     let jobs: Vec<ParsedJob> = all_of::<Job>(state).map(parse).collect();
-    let mut details = next_steps(&jobs, workers, now);
+    let mut details = next_steps(&jobs, workers, members, now);
     let is_member = |node| state.members.get(NodeId::new(node)).is_some();
     details.extend(jobs.iter().flat_map(|job| removed_consumers(job, is_member)));
     // Updates that start a run may need a command of their own. Those are moved out of `details`.

@@ -40,6 +40,8 @@ use super::supervisor::{JobSupervisor, JobSupervisorMessage};
 const OUTPUT_TIMEOUT: Duration = Duration::from_hours(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROPOSE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Longest time that a stopping node waits for the leader to release its work.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Implements [`JobHost`] for a real node.
 pub struct JobRunner {
@@ -102,8 +104,7 @@ impl JobRunner {
         let mut cache = AssignmentCache::default();
         loop {
             let state = Arc::clone(&applied.borrow_and_update().state);
-            let me = Assignee { node: self.consensus.node_id().get(), boot: self.consensus.boot().into() };
-            let assignments = cache.refresh(&state, me);
+            let assignments = cache.refresh(&state, this_assignee(&self.consensus));
             self.keep_progress_of(&assignments);
             let _ = supervisor.cast(JobSupervisorMessage::Assign(assignments));
             let has_changed = |applied: &AppliedState| !applied.state.resources.is_same(&state.resources);
@@ -296,6 +297,19 @@ impl JobHost for JobRunner {
             *progress = Some(Progress { uid: id.job_uid.get(), about: id.detail, rows, bad_rows, stream });
         }
     }
+}
+
+fn this_assignee(consensus: &Consensus) -> Assignee {
+    Assignee { node: consensus.node_id().get(), boot: consensus.boot().into() }
+}
+
+/// Waits until this stopping node has no work of jobs, for at most `limit`. Work that it still has at its end loses a try.
+pub async fn wait_for_release(consensus: &Consensus, limit: Duration) {
+    let me = this_assignee(consensus);
+    let mut cache = AssignmentCache::default();
+    let mut applied = consensus.watch_applied();
+    let released = applied.wait_for(|applied| cache.refresh(&applied.state, me).is_empty());
+    let _ = tokio::time::timeout(limit.min(RELEASE_TIMEOUT), released).await;
 }
 
 /// Progress of all work that the nodes have reported.

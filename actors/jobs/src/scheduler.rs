@@ -15,6 +15,7 @@ use starling_resources::locations::covers;
 
 use super::cron::{self, DueRuns};
 use super::logged_attempts::TOKENS;
+use super::lost_work::{self, AssigneeStatus, Members};
 use super::run::{
     Assignee, FIRST_BAD_ROWS_MAX, Partition, RUNS_KEPT, Run, RunStage, SKIPPED, StoredPartition, StoredRun,
     UnknownCategories, active_run, delete_detail, format_time, id_after, next_id, partition_name, run_name,
@@ -28,6 +29,9 @@ const TRIES_MAX: u32 = 5;
 const TRY_AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// Number of failures after which the pause of a stream stops growing. A stream is never given up.
 const STREAM_TRIES_MAX: u32 = 3;
+/// If a consumer was assigned this long before its node came back, its earlier failures no longer count. This is
+/// longer than the five minutes for which Kubernetes delays a restart.
+const CONSUMER_FAILURES_EXPIRE_AFTER: Duration = Duration::from_mins(10);
 /// Number of ended runs that are kept for each job, among those that the caller has named with an id of their own.
 const NAMED_RUNS_KEPT: usize = 200;
 /// A longer output address is not stored in the run, whose size is limited.
@@ -87,6 +91,7 @@ const STALE: &str = "its input has changed since it was planned";
 pub(super) fn next_steps(
     jobs: &[ParsedJob],
     workers: &[WorkerNode],
+    members: &Members,
     now: SchedulerTime,
 ) -> Vec<DetailUpdate> {
     let mut updates = Vec::new();
@@ -103,7 +108,7 @@ pub(super) fn next_steps(
         updates.extend(scheduled);
         updates.extend(expired_details(parsed));
         if parsed.job.as_ref().is_some_and(Job::is_stream) {
-            updates.extend(stream_steps(parsed, workers, now));
+            updates.extend(stream_steps(parsed, workers, members, now));
             continue;
         }
 
@@ -130,7 +135,14 @@ pub(super) fn next_steps(
         }
     }
 
-    assign_free_nodes(&open, free, workers, now, &mut updates);
+    assign_free_nodes(&open, free, workers, members, now, &mut updates);
+
+    // The work of a stopping node may have gone directly to another node.
+    for release in open.iter().flat_map(|(parsed, run)| lost_work::releases(&parsed.resource, run, members)) {
+        if !updates.iter().any(|update| update.uid == release.uid && update.about == release.about) {
+            updates.push(release);
+        }
+    }
     updates
 }
 
@@ -140,6 +152,7 @@ fn assign_free_nodes(
     open: &[(&ParsedJob, &StoredRun)],
     mut free: BTreeMap<Assignee, &WorkerNode>,
     workers: &[WorkerNode],
+    members: &Members,
     now: SchedulerTime,
     updates: &mut Vec<DetailUpdate>,
 ) {
@@ -149,7 +162,7 @@ fn assign_free_nodes(
     // Both vectors are indexed like `open`.
     let mut node_counts: Vec<usize> = open.iter().map(|(_, run)| assignees(run).count()).collect();
     let mut work: Vec<_> =
-        open.iter().map(|(parsed, run)| unassigned_work(parsed, run, &available, now)).collect();
+        open.iter().map(|(parsed, run)| unassigned_work(parsed, run, &available, members, now)).collect();
     while !free.is_empty() {
         let free_node_for = |index: usize| {
             let (parsed, _) = open[index];
@@ -407,7 +420,12 @@ pub(super) fn has_only_bad_rows(stored: &StoredRun) -> bool {
 
 /// Gives each node that may use the addresses one member of the stream's consumer group. Kafka assigns the
 /// partitions to the members.
-fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) -> Vec<DetailUpdate> {
+fn stream_steps(
+    parsed: &ParsedJob,
+    workers: &[WorkerNode],
+    members: &Members,
+    now: SchedulerTime,
+) -> Vec<DetailUpdate> {
     let ParsedJob { resource, job: Some(job), runs, .. } = parsed else { return Vec::new() };
 
     let Some(stored) = active_run(runs) else {
@@ -443,6 +461,17 @@ fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) 
     for worker in workers.iter().filter(|worker| may_use_all_locations(worker, job)) {
         let number = worker.assignee.node;
         let member = stored.parts.get(&number).cloned().unwrap_or_default();
+        if let Some(assignee) = member.part.on
+            && assignee != worker.assignee
+            && !worker.is_stopping
+        {
+            let was_stable = has_passed(CONSUMER_FAILURES_EXPIRE_AFTER, member.changed_at_micros, now);
+            let tries = if was_stable { 1 } else { member.part.tries + 1 };
+            let part = Partition { on: None, tries, reason: lost_work::reason(assignee), ..member.part };
+            updates.push(set_detail(resource, partition_name(&stored.id, number), member.index, &part));
+            continue;
+        }
+
         // The pause begins with the second failure. After the first one, the process was most likely killed.
         let pause = retry_delay(member.part.tries.saturating_sub(1).min(STREAM_TRIES_MAX));
         let waits = member.part.on.is_none() && !has_passed(pause, member.changed_at_micros, now);
@@ -450,6 +479,15 @@ fn stream_steps(parsed: &ParsedJob, workers: &[WorkerNode], now: SchedulerTime) 
         if on != member.part.on {
             let part = Partition { on, ..member.part };
             updates.push(set_detail(resource, partition_name(&stored.id, number), member.index, &part));
+        }
+    }
+
+    // A stopping node may not have reported to a new leader.
+    for (number, member) in &stored.parts {
+        let is_stopping = member.part.on.is_some_and(|on| members.status(on) == AssigneeStatus::Stopping);
+        if is_stopping && workers.iter().all(|worker| worker.assignee.node != *number) {
+            let part = Partition { on: None, ..member.part.clone() };
+            updates.push(set_detail(resource, partition_name(&stored.id, *number), member.index, &part));
         }
     }
 
@@ -498,12 +536,16 @@ fn unassigned_work(
     parsed: &ParsedJob,
     stored: &StoredRun,
     available: &BTreeSet<Assignee>,
+    members: &Members,
     now: SchedulerTime,
 ) -> Vec<Work> {
     let run = &stored.run;
-    // Work needs a node if its node is gone, or if it has none and its retry delay is over.
+    // Work needs a node if it can leave its own without a try, or if it has none and its retry delay is over.
     let needs_node = |on: Option<Assignee>, tries: u32, changed_at_micros: u64| match on {
-        Some(assignee) => !available.contains(&assignee),
+        Some(assignee) => match members.status(assignee) {
+            AssigneeStatus::Stopping | AssigneeStatus::Other => !available.contains(&assignee),
+            AssigneeStatus::Unknown | AssigneeStatus::Vanished => false,
+        },
         None => has_passed(retry_delay(tries), changed_at_micros, now),
     };
     let is_assignable = parsed.job.is_some() && needs_node(run.on, run.tries, stored.changed_at_micros);

@@ -9,6 +9,7 @@ use starling_domain::{Command, Resource, ResourceCommand};
 use starling_resources::document::spec_of;
 use starling_resources::{Document, KindInfo, all_of};
 
+use super::lost_work::Members;
 use super::run::{PlanRef, Run, RunStage, StoredRun, run_name, runs_of, set_detail};
 use super::scheduler::{ParsedJob, SchedulerTime, end_run, next_steps};
 use super::start::{self, RunRequest, Start, StartError};
@@ -88,7 +89,8 @@ impl World {
     fn round(&self) -> Vec<Command> {
         let job = self.job();
         let parsed = ParsedJob::new(&job, spec_of(&job), Ok(Default::default()));
-        let mut details = next_steps(&[parsed], &[], SchedulerTime { wall: self.now, log_micros: 0 });
+        let mut details =
+            next_steps(&[parsed], &[], &Members::default(), SchedulerTime { wall: self.now, log_micros: 0 });
         let start = start::take_from(&mut details, &job);
         [ResourceCommand::SetDetails { details }].into_iter().chain(start).map(Command::Resource).collect()
     }

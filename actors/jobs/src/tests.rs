@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use starling_domain::resources::{Detail, DetailUpdate};
-use starling_domain::{LogIndex, LogTime, Resource, ResourceKey};
+use starling_domain::{LogIndex, LogTime, NodeId, Resource, ResourceKey};
 use starling_monitoring::inference_log::batch_logs::AttemptOutcome;
+use starling_raft::health::{ClusterHealth, NodeProblem};
 
 use super::Job;
 use super::logged_attempts::{LoggedAttempt, attempt_outcome, store_tokens};
+use super::lost_work::Members;
 use super::run::{Assignee, Partition, PlanRef, Run, RunStage, next_id, runs_of, set_detail};
 use super::scheduler::{
     ParsedJob, SchedulerTime, WorkerNode, cancel_run, new_run, next_steps, removed_consumers,
@@ -28,7 +30,9 @@ struct Log {
     job: Arc<Resource>,
     spec: String,
     version: Result<(String, String), String>,
+    /// The nodes that have reported and have no problem.
     workers: BTreeMap<u64, WorkerNode>,
+    health: ClusterHealth,
     index: u64,
     seconds: u64,
 }
@@ -46,6 +50,7 @@ impl Log {
             spec: spec.to_owned(),
             version: Ok(("v3".to_owned(), "abc".to_owned())),
             workers: BTreeMap::new(),
+            health: ClusterHealth { is_confirmed: true, ..ClusterHealth::default() },
             index: 100,
             seconds: 0,
         };
@@ -54,12 +59,44 @@ impl Log {
     }
 
     fn boot(&mut self, node: u64, boot: u64) {
+        self.health.healthy.insert(NodeId::new(node));
+        self.health.problems.remove(&NodeId::new(node));
+        self.health.stopping.remove(&NodeId::new(node));
         let assignee = Assignee { node, boot };
         let locations = vec!["/data".to_owned()];
         self.workers.insert(
             node,
             WorkerNode { assignee, locations, is_full: false, is_draining: false, is_stopping: false },
         );
+    }
+
+    fn fail(&mut self, node: u64, problem: NodeProblem) {
+        self.workers.remove(&node);
+        self.health.healthy.remove(&NodeId::new(node));
+        self.health.problems.insert(NodeId::new(node), problem);
+    }
+
+    fn stop(&mut self, node: u64) {
+        self.health.stopping.insert(NodeId::new(node));
+        if let Some(worker) = self.workers.get_mut(&node) {
+            worker.is_full = true;
+            worker.is_draining = true;
+            worker.is_stopping = true;
+        }
+    }
+
+    /// A run `A` whose only part is on the first node.
+    fn scoring(nodes: &[u64]) -> Self {
+        let mut log = Self::new(SPEC, nodes);
+        log.start("A");
+        log.look();
+        log.planned("A", 1);
+        log.look();
+        log
+    }
+
+    fn part(&self, number: u64) -> Partition {
+        runs_of(&self.job)[0].parts[&number].part.clone()
     }
 
     fn now(&self) -> SchedulerTime {
@@ -93,7 +130,9 @@ impl Log {
     fn look(&mut self) -> usize {
         let declared = ParsedJob::new(&self.job, Some(job(&self.spec)), self.version.clone());
         let workers: Vec<WorkerNode> = self.workers.values().cloned().collect();
-        let updates = next_steps(&[declared], &workers, self.now());
+        let boots = workers.iter().map(|worker| (worker.assignee.node, worker.assignee.boot)).collect();
+        let members = Members { health: self.health.clone(), boots };
+        let updates = next_steps(&[declared], &workers, &members, self.now());
         self.take(updates)
     }
 
@@ -191,7 +230,7 @@ fn a_partition_is_logged_by_one_attempt_and_scored_again_if_its_node_is_lost() {
     let kept = finish(&mut log, 0);
     let lost = finish(&mut log, 1);
     assert_eq!(attempt_outcome(&log.job, "A", 1, lost), Some(AttemptOutcome::Wait));
-    log.workers.remove(&2);
+    log.fail(2, NodeProblem::Down);
 
     // A restart leaves the predictions on the node's disk.
     log.boot(1, 2);
@@ -225,32 +264,130 @@ fn what_a_dead_node_had_goes_to_another_and_its_late_words_are_void() {
     log.look();
     assert_eq!(log.held("A"), [(0, 1), (1, 2)]);
     let late = log.report("A", 1, |part| Partition { on: None, pieces: vec!["late".to_owned()], ..part });
-    log.workers.remove(&2);
+    log.fail(2, NodeProblem::Down);
     log.look();
-    assert_eq!(log.held("A"), [(0, 1), (1, 2)], "node 1 is busy");
+    assert_eq!(log.held("A"), [(0, 1)]);
     log.scored("A", 0);
+    assert_eq!(log.look(), 0, "the retry waits");
+    log.seconds += 5;
     log.look();
     assert_eq!(log.held("A"), [(1, 1)]);
     assert_eq!(log.take(vec![late]), 0);
     // A node that has restarted has lost its work.
     log.boot(1, 2);
     log.look();
-    let part = runs_of(&log.job)[0].parts[&1].part.clone();
-    assert_eq!(part.on, Some(Assignee { node: 1, boot: 2 }));
+    log.seconds += 20;
+    log.look();
+    assert_eq!((log.part(1).on, log.part(1).tries), (Some(Assignee { node: 1, boot: 2 }), 2));
+}
+
+#[test]
+fn five_deaths_of_nodes_fail_a_run() {
+    let mut log = Log::scoring(&[1]);
+    for boot in 2..=6 {
+        assert_eq!(log.held("A"), [(0, 1)]);
+        if boot % 2 == 0 {
+            log.fail(1, NodeProblem::Down);
+            log.look();
+        }
+        log.boot(1, boot);
+        log.look();
+        log.seconds += 320;
+        log.look();
+    }
+    let run = log.run("A");
+    assert_eq!((run.state, run.reason.as_str()), (RunStage::Failed, "node 1 ended while it did this work"));
+}
+
+#[test]
+fn a_node_that_dies_while_it_plans_counts_as_a_crash_of_the_plan() {
+    let mut log = Log::new(SPEC, &[1, 2]);
+    log.start("A");
+    log.look();
+    log.fail(1, NodeProblem::Down);
+    log.look();
+    let run = log.run("A");
+    assert_eq!((run.on, run.tries, run.has_died), (None, 1, true));
+    log.seconds += 5;
+    log.look();
+    assert_eq!(log.run("A").on.map(|on| on.node), Some(2));
+}
+
+#[test]
+fn rolling_restarts_cost_no_try_even_if_no_node_is_free() {
+    for nodes in [&[1][..], &[1, 2, 3]] {
+        let mut log = Log::scoring(nodes);
+        for boot in 2..12 {
+            for node in nodes {
+                log.stop(*node);
+                log.look();
+                assert!(!log.held("A").contains(&(0, *node)));
+                log.fail(*node, NodeProblem::Down);
+                log.look();
+                log.boot(*node, boot);
+                log.look();
+            }
+        }
+        assert_eq!((log.held("A").len(), log.part(0).tries), (1, 0));
+    }
+}
+
+#[test]
+fn a_new_leader_waits_for_the_report_or_the_death_of_a_node() {
+    let mut log = Log::scoring(&[1, 2]);
+    for _ in 0..10 {
+        log.workers.remove(&1);
+        assert_eq!(log.look(), 0);
+        log.boot(1, 1);
+        assert_eq!(log.look(), 0);
+    }
+    log.fail(1, NodeProblem::Down);
+    log.health.is_confirmed = false;
+    assert_eq!(log.look(), 0);
+    log.health.is_confirmed = true;
+    log.look();
+    assert_eq!(log.part(0).tries, 1);
+}
+
+#[test]
+fn a_slow_disk_moves_a_part_without_a_try() {
+    let mut log = Log::scoring(&[1, 2]);
+    log.fail(1, NodeProblem::DiskSlow);
+    log.look();
+    assert_eq!((log.held("A"), log.part(0).tries), (vec![(0, 2)], 0));
+}
+
+#[test]
+fn a_consumer_loses_a_try_if_its_node_restarts_without_a_stop() {
+    let spec = r#"{"model": "churn", "from": "kafka://b:9092/in", "to": "kafka://b:9092/out"}"#;
+    let mut log = Log::new(spec, &[]);
+    let restart = |log: &mut Log, boot: u64| {
+        log.boot(1, boot);
+        log.workers.get_mut(&1).unwrap().locations = vec!["kafka://b:9092".to_owned()];
+        while log.look() > 0 {}
+        (log.part(1).on.is_some(), log.part(1).tries)
+    };
+    assert_eq!(restart(&mut log, 1), (true, 0));
+
+    // The leader is new, and has no report.
+    log.workers.clear();
+    log.stop(1);
+    log.look();
+    assert_eq!(restart(&mut log, 2), (true, 0));
+    assert_eq!(restart(&mut log, 3), (true, 1));
+    assert_eq!(restart(&mut log, 4), (false, 2));
+
+    log.seconds += 5;
+    log.look();
+    log.seconds += 3_600;
+    assert_eq!(restart(&mut log, 5), (true, 1));
 }
 
 #[test]
 fn the_part_of_a_stopping_node_goes_to_another_at_once() {
-    let mut log = Log::new(SPEC, &[1, 2]);
-    log.start("A");
-    log.look();
-    log.planned("A", 1);
-    log.look();
+    let mut log = Log::scoring(&[1, 2]);
     assert_eq!(log.held("A"), [(0, 1)]);
-    let stopping = log.workers.get_mut(&1).unwrap();
-    stopping.is_full = true;
-    stopping.is_draining = true;
-    stopping.is_stopping = true;
+    log.stop(1);
     log.look();
     assert_eq!(log.held("A"), [(0, 2)]);
 }
@@ -388,7 +525,8 @@ fn a_free_node_goes_to_the_job_whose_last_run_ended_longest_ago() {
     }
 
     let parsed = logs.each_ref().map(|log| ParsedJob::new(&log.job, Some(job(SPEC)), log.version.clone()));
-    let updates = next_steps(&parsed, &Vec::from_iter(logs[0].workers.values().cloned()), logs[0].now());
+    let workers = Vec::from_iter(logs[0].workers.values().cloned());
+    let updates = next_steps(&parsed, &workers, &Members::default(), logs[0].now());
     assert_eq!(Vec::from_iter(updates.iter().map(|update| update.key.name.as_str())), ["other"]);
 }
 

@@ -75,15 +75,16 @@ pub async fn prepare(running: &RunningNode, departure: Departure) -> Result<(), 
     files.and(log)
 }
 
-/// While the node still serves, transfers its Raft leadership and the models that only it has loaded. It also gives up
-/// its Raft vote if the other voters need that.
+/// While the node still serves, transfers its Raft leadership, its work for jobs and the models that only it has loaded.
+/// It also gives up its Raft vote if the other voters need that.
 pub async fn give_up_work(running: &RunningNode, limit: Duration) {
     let vote = async {
         if let Some(cluster) = running.cluster.read().await.as_ref() {
             cluster.hand_over(limit).await;
         }
     };
-    tokio::join!(Box::pin(vote), Box::pin(running.inference.hand_over_models(limit)));
+    let jobs = starling_jobs::wait_for_release(&running.consensus, limit);
+    tokio::join!(Box::pin(vote), Box::pin(running.inference.hand_over_models(limit)), Box::pin(jobs));
 }
 
 /// Ends batch jobs, stream jobs and controllers, answers the open requests and refuses new ones.
