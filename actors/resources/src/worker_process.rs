@@ -46,6 +46,19 @@ pub async fn run(
     request: &impl Serialize,
     secret_file: Option<&Path>,
     silent_max: Duration,
+    on_line: impl FnMut(&str),
+) -> Result<(), ProcessError> {
+    run_capped(command, model, request, secret_file, silent_max, None, on_line).await
+}
+
+/// Like [`run`]. The process is also killed if it takes more than `memory_cap` bytes.
+pub async fn run_capped(
+    command: &str,
+    model: Option<&str>,
+    request: &impl Serialize,
+    secret_file: Option<&Path>,
+    silent_max: Duration,
+    memory_cap: Option<u64>,
     mut on_line: impl FnMut(&str),
 ) -> Result<(), ProcessError> {
     let died = |error: &dyn std::fmt::Display| ProcessError::Died(error.to_string());
@@ -64,7 +77,7 @@ pub async fn run(
         .spawn()
         .map_err(|error| ProcessError::Spawn(error.to_string()))?;
     // Declared after `child`, so that it is dropped before the process is reaped.
-    let guard = child.id().map(Registration::new);
+    let guard = child.id().map(|pid| Registration::with_cap(pid, memory_cap));
 
     if let Some(stderr) = child.stderr.take() {
         tokio::spawn(log_lines(stderr, command.to_owned(), model.map(str::to_owned)));

@@ -59,9 +59,9 @@ pub fn prepare_locale() -> std::io::Result<()> {
     scratch::for_command().map(|scratch| drop(text_locale::ensure(&scratch.join(scratch::LOCALE))))
 }
 
-/// Limits the memory for tables to that of this machine or container.
+/// Limits the memory for tables to a share of that of this machine or container.
 pub fn limit_memory() {
-    starling_engine::process::memory::memory_bytes().into_iter().for_each(starling_rows::memory::set_limit);
+    starling_rows::memory::set_limit(starling_engine::process::memory::query_pool_bytes());
 }
 
 /// Restricts the files that this process may read as tables to the locations that the node allows for jobs, and to

@@ -11,6 +11,7 @@ import tempfile
 import unittest
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
@@ -19,6 +20,7 @@ import deltalake
 import numpy as np
 import pyarrow.compute
 import pyarrow.parquet
+import pytest
 import tritonclient.grpc
 
 import onnx_file
@@ -348,6 +350,43 @@ spec: {{ versions: {{ v1: {{ artifact: {MODELS.parent}/testdata/identity_bytes.o
         self.assertNotEqual(done.returncode, 0)
         self.assertIn("memory", done.stderr)
         self.assertEqual(len(self.query("SELECT decision FROM digits")), 2)
+
+    def test_a_query_that_exceeds_its_memory_outside_the_pool_is_refused(self):
+        self.declare("{}")
+        self.ask(2)
+        greedy = "SELECT max(upper(repeat(repeat('x', 500000) || value, 2))) FROM generate_series(1, 1500) a(value)"
+        self.assertRegex(self.node.attempt("query", greedy).stderr, r"more than the \d+ MiB of memory that a query may take")
+        self.assertEqual(len(self.query("SELECT decision FROM digits")), 2)
+
+    def test_thirty_queries_at_once_all_succeed_in_at_most_sixteen_processes(self):
+        self.declare("{}")
+        self.ask(2)
+        self.query("SELECT decision FROM digits")
+        counts = []
+        with ThreadPoolExecutor(30) as pool:
+            results = [pool.submit(self.query, "SELECT decision FROM digits") for _ in range(30)]
+
+            def have_ended():
+                children = subprocess.run(["pgrep", "--parent", str(self.node.process_id())], capture_output=True)
+                counts.append(len(children.stdout.split()))
+                return all(result.done() for result in results)
+
+            eventually("the queries end", have_ended)
+        self.assertEqual([len(result.result()) for result in results], [2] * 30)
+        # One more process may write or tidy the tables.
+        self.assertLessEqual(max(counts), 16 + 1)
+
+    @pytest.mark.long
+    def test_a_sort_and_a_grouping_that_spill_stay_within_the_memory_of_a_query(self):
+        self.declare("{}")
+        self.ask(2)
+        rows = "SELECT repeat('x', 1000) || value AS line FROM generate_series(1, 1200000) a(value)"
+        for sql in (
+            f"SELECT max(rank) AS count FROM (SELECT row_number() OVER (ORDER BY line) AS rank FROM ({rows}))",
+            f"SELECT count(*) AS count FROM (SELECT line FROM ({rows}) GROUP BY line)",
+        ):
+            result = self.node.run("query", sql, "-o", "json", "--timeout", "5m", limit_seconds=300)
+            self.assertEqual(json.loads(result), [{"count": 1200000}])
 
     def test_texts_stay_texts(self):
         self.declare("{}")

@@ -6,13 +6,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use prometheus::Registry;
 use starling_domain::{NodeId, State};
+use starling_engine::process::memory::{memory_bytes, query_pool_bytes};
 use starling_engine::process::memory_guard::MemoryKill;
 use starling_proto::admin::AnswerFormat;
 use starling_proto::record::Entry;
@@ -29,7 +30,7 @@ use starling_serving::mlserver::with_other_names;
 use starling_serving::request_schema::RequestSchema;
 use starling_serving::request_schema::declared::has_mlserver_setting;
 use starling_serving::task_supervisor::TaskSupervisor;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 
 use super::batch_logs::{self, AttemptOutcomeOf};
 use super::copies::CopyReport;
@@ -57,6 +58,17 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_mins(10);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Subfolder of the inference log with the node's own tables.
 const TABLES: &str = "tables";
+/// Memory that the process of a query may take beyond DataFusion's pool, which counts only sorts, joins and groups.
+const QUERY_EXTRA_BYTES: u64 = 512 << 20;
+const MEMORY_BYTES_PER_QUERY: u64 = 256 << 20;
+const CONCURRENT_QUERIES_MIN: u64 = 4;
+const CONCURRENT_QUERIES_MAX: u64 = 16;
+
+/// Limits the queries that run at once. Other work does not wait, so that queries cannot hold up the writer.
+static QUERY_PERMITS: LazyLock<Semaphore> = LazyLock::new(|| {
+    let count = memory_bytes().unwrap_or(u64::MAX) / MEMORY_BYTES_PER_QUERY;
+    Semaphore::new(count.clamp(CONCURRENT_QUERIES_MIN, CONCURRENT_QUERIES_MAX) as usize)
+});
 
 #[derive(Debug, Clone)]
 pub struct InferenceLogConfig {
@@ -156,6 +168,11 @@ impl From<ProcessError> for InferenceLogError {
     fn from(lost: ProcessError) -> Self {
         match lost {
             ProcessError::Died(reason) => Self::Died(reason),
+            ProcessError::Memory(MemoryKill::Cap { cap }) => Self::Mistake(format!(
+                "the query needs more than the {} MiB of memory that a query may take: select less data, such as \
+                 one day",
+                cap >> 20
+            )),
             // Other work has taken the memory. `Died` would blame the input, and quarantine a file of the journal.
             ProcessError::Memory(MemoryKill::Limit { bytes, limit }) if bytes < limit / 4 => {
                 Self::Failed(lost.to_string())
@@ -521,9 +538,14 @@ pub(super) async fn work(task: &LogWork) -> Result<u64, InferenceLogError> {
 }
 
 pub(super) async fn call_worker(task: &LogWork) -> Result<LogWorkReply, InferenceLogError> {
+    let is_query = matches!(task, LogWork::Query { .. });
+    let _permit = if is_query { QUERY_PERMITS.acquire().await.ok() } else { None };
+    let cap = is_query.then(|| query_pool_bytes() + QUERY_EXTRA_BYTES);
+
     let mut reply = None;
     let on_line = |line: &str| reply = serde_json::from_str(line).ok();
-    worker_process::run(COMMAND, task.model(), task, task.secret_file(), OUTPUT_TIMEOUT, on_line).await?;
+    worker_process::run_capped(COMMAND, task.model(), task, task.secret_file(), OUTPUT_TIMEOUT, cap, on_line)
+        .await?;
     match reply {
         Some(LogWorkReply::NothingRecorded { reason }) => Err(InferenceLogError::NothingRecorded(reason)),
         Some(LogWorkReply::Failed { reason, is_mistake: true }) => Err(InferenceLogError::Mistake(reason)),

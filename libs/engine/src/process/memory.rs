@@ -6,6 +6,7 @@ pub const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
 /// A group of version 1 without a limit has a number just below 2^63.
 const NO_LIMIT_FROM: u64 = 1 << 62;
+const QUERY_POOL_BYTES_MAX: u64 = 1 << 30;
 
 /// The memory of a control group that has a limit.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,6 +29,16 @@ pub(super) struct Headroom {
 /// machine. `None` if the kernel does not report it.
 pub fn memory_bytes() -> Option<u64> {
     group_memory().map(|group| group.limit).or_else(machine_bytes)
+}
+
+/// Memory that the sorts, joins and groups of one process may use before they spill to disk.
+pub fn query_pool_bytes() -> u64 {
+    query_share(memory_bytes())
+}
+
+/// A quarter of the memory, because the other processes of a node need the rest.
+fn query_share(memory_bytes: Option<u64>) -> u64 {
+    memory_bytes.map_or(QUERY_POOL_BYTES_MAX, |bytes| (bytes / 4).min(QUERY_POOL_BYTES_MAX))
 }
 
 /// The control group of this process with the strictest limit; `None` if the machine has less than any limit.
@@ -184,6 +195,11 @@ pub fn field(text: &str, name: &str) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn queries_take_a_quarter_of_the_memory_and_a_gibibyte_at_most() {
+        assert_eq!([None, Some(2 << 30), Some(64 << 30)].map(query_share), [1 << 30, 1 << 29, 1 << 30]);
+    }
 
     #[test]
     fn the_strictest_limit_counts_in_both_versions_of_control_groups() {

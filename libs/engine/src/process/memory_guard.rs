@@ -3,6 +3,7 @@
 //!
 //! The guard is one thread of the node. Size alone kills nothing: a process must grow while free memory is below the
 //! margin. Far from the margin, the guard reads no process, and without registered processes it does not wake up.
+//! A process may also have a cap of its own, which holds without a cgroup too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -41,9 +42,12 @@ static THREAD: OnceLock<Thread> = OnceLock::new();
 pub enum MemoryKill {
     #[error("the node killed it at {} MiB, because the memory limit of {} MiB was nearly reached", .bytes >> 20, .limit >> 20)]
     Limit { bytes: u64, limit: u64 },
+    #[error("the node killed it, because it took more than {} MiB of memory", .cap >> 20)]
+    Cap { cap: u64 },
 }
 
 struct Child {
+    cap: Option<u64>,
     kill: Arc<OnceLock<MemoryKill>>,
 }
 
@@ -55,8 +59,13 @@ pub struct Registration {
 
 impl Registration {
     pub fn new(pid: u32) -> Self {
+        Self::with_cap(pid, None)
+    }
+
+    /// The process is also killed if it takes more than `cap` bytes, not counting its descendants.
+    pub fn with_cap(pid: u32, cap: Option<u64>) -> Self {
         let registration = Self { pid: pid.cast_signed(), kill: Arc::default() };
-        CHILDREN.lock().insert(registration.pid, Child { kill: Arc::clone(&registration.kill) });
+        CHILDREN.lock().insert(registration.pid, Child { cap, kill: Arc::clone(&registration.kill) });
         if let Some(thread) = THREAD.get() {
             thread.unpark();
         }
@@ -99,7 +108,7 @@ fn run() {
             continue;
         }
 
-        let distance = history.enforce_limit();
+        let distance = history.enforce_limit().min(enforce_caps());
         // A registration ends only the second sleep, because a rate over a shorter time would be noise.
         thread::sleep(SLEEP_MIN);
         thread::park_timeout(sleep_time(distance) - SLEEP_MIN);
@@ -157,6 +166,19 @@ impl History {
     }
 }
 
+/// Kills the processes that exceed their caps. Returns the fewest bytes that another one has left.
+fn enforce_caps() -> u64 {
+    let caps = Vec::from_iter(CHILDREN.lock().iter().filter_map(|(pid, child)| Some((*pid, child.cap?))));
+    let mut distance = u64::MAX;
+    for (pid, cap) in caps {
+        match cap.checked_sub(allocated_bytes(pid).unwrap_or_default()) {
+            Some(left) => distance = distance.min(left),
+            None => kill(pid, pid, None, MemoryKill::Cap { cap }),
+        }
+    }
+    distance
+}
+
 fn margin(limit: u64, bytes_per_second: f64) -> u64 {
     let growth = bytes_per_second.min(BYTES_PER_SECOND_MAX) * REACTION_TIME.as_secs_f64();
     MARGIN_BYTES_MIN + limit / MARGIN_DIVISOR + growth as u64
@@ -207,6 +229,9 @@ fn kill(root: i32, pid: i32, group: Option<i32>, reason: MemoryKill) {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
+    use std::process::{Command, Stdio};
+
     use super::*;
 
     const MIB: u64 = 1 << 20;
@@ -230,6 +255,26 @@ mod tests {
             ("all have ended", reading(20, &[]), None),
         ] {
             assert_eq!(choose(&before, &after).map(|(pid, _)| pid), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn only_a_registered_process_above_its_cap_is_killed() {
+        for (cap, is_released, is_killed) in [(1, false, true), (1, true, false), (1024 * MIB, false, false)]
+        {
+            let mut child = Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            // After this echo, the process has started and has allocated memory.
+            child.stdin.as_mut().unwrap().write_all(b"x").unwrap();
+            child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            let registration = Registration::with_cap(child.id(), Some(cap));
+            if is_released {
+                registration.release();
+            }
+
+            enforce_caps();
+            registration.release();
+            assert_eq!(child.wait().unwrap().success(), !is_killed);
+            assert_eq!(registration.kill_reason(), is_killed.then_some(MemoryKill::Cap { cap }));
         }
     }
 
