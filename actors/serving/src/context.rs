@@ -78,6 +78,8 @@ pub struct SentDetails {
     pub body: Option<Box<RawBody>>,
     /// The request came by `/infer` or `ModelInfer`, so the model's setting `mlserver` applies.
     pub is_protocol_call: bool,
+    /// Outputs will be written as JSON, which takes more memory than a binary format.
+    pub wants_json: bool,
 }
 
 impl SentDetails {

@@ -37,9 +37,10 @@ impl Fault {
             InferError::Overloaded { .. } | InferError::DeadlineExceeded(_) | InferError::CutOff { .. } => {
                 Self::Shortage
             }
-            InferError::InvalidArgument(_) | InferError::NotFound(_) | InferError::Unimplemented(_) => {
-                Self::Request
-            }
+            InferError::InvalidArgument(_)
+            | InferError::NotFound(_)
+            | InferError::Unimplemented(_)
+            | InferError::ResponseTooLarge(_) => Self::Request,
             InferError::Quoted(fault, _) | InferError::Relayed(fault, ..) => match fault {
                 RunFault::WrongInput => Self::Request,
                 RunFault::Refused | RunFault::Failed | RunFault::Outage => Self::Version,
@@ -74,6 +75,7 @@ pub(crate) fn grpc_code(error: &InferError) -> Code {
             RunFault::Failed | RunFault::Outage => Code::Internal,
         },
         InferError::NotFound(_) => Code::NotFound,
+        InferError::ResponseTooLarge(_) => Code::OutOfRange,
         InferError::Overloaded { .. } => Code::ResourceExhausted,
         InferError::DeadlineExceeded(_) => Code::DeadlineExceeded,
         InferError::Unavailable(_) | InferError::CutOff { .. } => Code::Unavailable,
@@ -113,6 +115,7 @@ mod tests {
             (InferError::InvalidArgument(text()), Fault::Request),
             (InferError::NotFound(text()), Fault::Request),
             (InferError::Unimplemented(text()), Fault::Request),
+            (InferError::ResponseTooLarge(text()), Fault::Request),
             (InferError::Cancelled, Fault::Caller),
         ];
         for (error, fault) in table {

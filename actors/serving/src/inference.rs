@@ -38,6 +38,7 @@ use crate::request::recent_decisions::{DecisionRecord, DecisionRing, RecentDecis
 use crate::request::route::WAITERS_MAX;
 use crate::request::serve::{Inference, InferenceConfig, InferenceInner};
 use crate::request::underived::SignatureMismatches;
+use crate::response_budget::{ResponseBudget, budget_bytes};
 use crate::routing::catching_up::CatchUpState;
 use crate::routing::decision_ids::DecisionIds;
 use crate::routing::router::{find_model, find_version};
@@ -69,7 +70,7 @@ impl Inference {
     /// Starts all tasks: they follow the Raft log, load the versions placed on this node, exchange readiness,
     /// report traffic and, on the leader, mark versions ready. The tasks run on the caller's runtime.
     pub async fn start(
-        runtime: EngineContext,
+        mut runtime: EngineContext,
         cluster: &ClusterNode,
         peer_service: &PeerInferenceService,
         config: InferenceConfig,
@@ -78,6 +79,8 @@ impl Inference {
         let internal = |error: prometheus::Error| InferError::Internal(format!("metrics: {error}"));
         let metrics = Arc::new(RequestMetrics::register(registry).map_err(internal)?);
         let queues = QueueDefaults { max_requests: config.max_queue, max_time: config.max_queue_time };
+        let response_bytes_max = budget_bytes(config.max_request_bytes_in_flight);
+        runtime.response_bytes_max = response_bytes_max;
 
         // A panic of a vital part is fatal for the node.
         let vital = Some(cluster.vital("the supervisor of all loaded versions"));
@@ -135,6 +138,7 @@ impl Inference {
                 config.max_request_bytes_in_flight,
                 host.refused_for_memory().clone(),
             )),
+            response_budget: ResponseBudget::new(response_bytes_max, host.refused_for_memory().clone()),
             host,
             decisions: DecisionIds::new(this_node, consensus.boot()),
             recent_decisions: RecentDecisions::new(config.decision_records, Arc::clone(&records) as _),
@@ -427,6 +431,7 @@ impl InferenceInner {
         Backend {
             identity: cluster.peers.identity(),
             admission: Arc::clone(&self.admission),
+            response_bytes_max: self.response_budget.bytes,
             local: Arc::clone(&self.local),
             board: Arc::clone(&self.board),
             usage: Arc::clone(&self.usage),

@@ -27,6 +27,7 @@ mod queue_policy;
 pub mod register_metrics;
 pub mod request;
 pub mod request_schema;
+mod response_budget;
 pub mod routing;
 pub mod scheduling;
 pub mod served_lists;

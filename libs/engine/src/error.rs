@@ -46,6 +46,9 @@ pub enum InferError {
         /// Time after which a retry makes sense.
         retry_after: Duration,
     },
+    /// The response can never fit into the node's memory for responses. The text advises a number of rows.
+    #[error("{0}")]
+    ResponseTooLarge(String),
     /// The request timed out before its run started.
     #[error("{0}")]
     DeadlineExceeded(String),

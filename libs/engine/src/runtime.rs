@@ -60,6 +60,8 @@ pub struct EngineContext {
     pub(super) gpu_options: Option<Arc<GpuOptions>>,
     /// The numbers of rows that runs will have. Set only for a version that serves requests.
     pub run_rows: Option<RunRows>,
+    /// The memory that the response to one request may take. Only a node limits it.
+    pub response_bytes_max: u64,
     /// The TensorRT options of the session that is being opened.
     pub(super) engine_plan: Option<Arc<EnginePlan>>,
     /// The clients of remote services, set by `use_remote_services`. All clones share them.
@@ -428,6 +430,7 @@ fn load(path: &Path) -> Result<EngineContext, String> {
         gives_advice: false,
         gpu_options: None,
         run_rows: None,
+        response_bytes_max: u64::MAX,
         engine_plan: None,
         remote_services: Arc::default(),
         model: None,

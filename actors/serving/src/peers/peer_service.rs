@@ -36,6 +36,7 @@ use crate::node_reports::NodeReports;
 use crate::placement::readiness::{ANNOUNCE_INTERVAL, ReadinessBoard};
 use crate::placement::readiness_view::NodeReadiness;
 use crate::placement::usage::VersionUsage;
+use crate::response_budget::ResponseSize;
 use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::VersionId;
 use crate::scheduling::admission::Admission;
@@ -60,6 +61,7 @@ pub struct PeerInferenceService {
 pub(crate) struct Backend {
     pub(crate) identity: PeerIdentity,
     pub(crate) admission: Arc<Admission>,
+    pub(crate) response_bytes_max: u64,
     pub(crate) local: Arc<LocalVersions>,
     pub(crate) board: Arc<ReadinessBoard>,
     pub(crate) usage: Arc<VersionUsage>,
@@ -144,6 +146,13 @@ impl Backend {
                 id.ordinal, request.model_name
             )));
         };
+
+        // The sender holds a share of its own budget. If this node waited too, two nodes could wait for each other.
+        if let Some(size) = ResponseSize::estimate(&request, &version.signature)
+            && !version.is_remote()
+        {
+            size.check_any_encoding(size.rows(), self.response_bytes_max)?;
+        }
 
         self.note_usage(&version, id);
         if forwarded.shadow {

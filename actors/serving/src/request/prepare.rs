@@ -8,15 +8,17 @@ use starling_engine::InferError;
 use starling_engine::remote::BodyForm;
 use starling_engine::tensor::classification::Classification;
 use starling_proto::inference::ModelInferRequest;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::pass_through::PassThroughTensors;
 use super::ranking::Candidates;
 use super::serve::InferenceInner;
-use crate::context::{RequestContext, RunContext, RunFacts};
+use crate::context::{RequestContext, RunContext, RunFacts, bounded_by};
 use crate::explanations::PendingExplanation;
 use crate::lookups::{FetchedRow, FilledRequest, LookupRecord};
 use crate::mlserver::{self, Call, JsonBody};
 use crate::request_schema::recent_fields::SentFields;
+use crate::response_budget::{Encoding, ResponseSize};
 use crate::routing::router::Routed;
 use crate::scheduling::admission::AdmissionPermit;
 use crate::shadowing::PendingCopies;
@@ -48,6 +50,9 @@ pub(super) struct Prepared {
     pub shows_imported_number: bool,
     /// The caller's names of the inputs that these conventions have renamed.
     pub input_sources: Option<Arc<str>>,
+    pub encoding: Encoding,
+    /// The share of a large response in the node's budget.
+    pub memory: Option<OwnedSemaphorePermit>,
 }
 
 /// Everything about a prepared request besides its tensors.
@@ -107,6 +112,12 @@ impl InferenceInner {
         }
 
         permit.reserve_body_memory(&prepared.facts)?;
+        if let Some(size) = estimate_response(request, routed) {
+            let timeout = bounded_by(context.deadline, self.config.max_run_time);
+            prepared.memory =
+                Box::pin(self.response_budget.reserve(size, prepared.encoding, timeout)).await?;
+        }
+
         if let Some(span) = context.traced {
             span.set_routed(routed);
         }
@@ -130,6 +141,9 @@ impl InferenceInner {
     ) -> Option<Prepared> {
         let mut prepared = Prepared::before_lookups(request, context, routed).ok()?;
         self.prepare_optional_steps(&mut prepared, request, context, routed).ok()?;
+        if let Some(size) = estimate_response(request, routed) {
+            size.check(prepared.encoding, self.response_budget.bytes).ok()?;
+        }
         prepared.may_share_a_run(routed).then_some(prepared)
     }
 
@@ -150,6 +164,13 @@ impl InferenceInner {
         prepared.explanation = self.explaining.begin(request, routed.version.id)?;
         Ok(())
     }
+}
+
+/// `None` if the response does not count. That of a remote service has its own limit.
+fn estimate_response(request: &ModelInferRequest, routed: &Routed) -> Option<ResponseSize> {
+    let version = &routed.version.version;
+    let size = ResponseSize::estimate(request, &version.signature)?;
+    (!routed.model.schema.is_remote(version)).then_some(size)
 }
 
 impl Prepared {
@@ -192,7 +213,10 @@ impl Prepared {
             SentFields::new(schema, request)
         };
         schema.read_matrix(request, &routed.version.version)?;
+        // An output that is reduced to its best classes is never written as JSON in full.
+        let is_json = context.as_sent.wants_json && classification == Classification::default();
         Ok(Self {
+            encoding: if is_json { Encoding::Json } else { Encoding::Binary },
             logged_id: request.id[..request.id.floor_char_boundary(LOGGED_ID_BYTES_MAX)].into(),
             sent,
             has_listed_outputs: !request.outputs.is_empty(),
@@ -221,6 +245,9 @@ impl Prepared {
             is_for_mlserver: _,
             shows_imported_number: _,
             input_sources: _,
+            encoding: _,
+            // Shared runs do not wait for memory.
+            memory: _,
         } = self;
         !has_listed_outputs
             && candidates.is_none()

@@ -39,6 +39,8 @@ impl InferenceInner {
             is_for_mlserver,
             shows_imported_number,
             input_sources: _,
+            encoding: _,
+            memory,
         } = prepared;
 
         // The model's message may quote values from a feature store, which the caller must not see.
@@ -120,6 +122,6 @@ impl InferenceInner {
         let is_quiet = context.quiet || routed.version.version.settings.quiet;
         let decision_params =
             (!is_quiet).then_some(DecisionParameters { routed, served_by: serving_node, retried_on });
-        Ok(Prediction { response, reply, decision_params, list, account, copies })
+        Ok(Prediction { response, reply, decision_params, list, account, copies, memory })
     }
 }

@@ -74,7 +74,8 @@ impl InferenceInner {
         let latency = facts.run.arrived.elapsed();
         self.error_texts.record(routed, facts.run.request_id, &error);
         let fault = Fault::new(&error);
-        let is_refusal = fault == Fault::Request && for_refusals.is_some();
+        let is_too_large = matches!(error, InferError::ResponseTooLarge(_));
+        let is_refusal = fault == Fault::Request && for_refusals.is_some() && !is_too_large;
         let has_time = facts.run.deadline.is_none_or(|deadline| deadline > Instant::now());
         let retries = has_time && (is_refusal || (fault.allows_fallback() && for_failures.is_some()));
         if !(retries && is_refusal) {
@@ -115,8 +116,17 @@ impl InferenceInner {
             self.metrics.retried_on_stable(&routed.version);
             response.retried_on = Some(Arc::clone(&stand_in.version));
         }
+
+        // Only now is the size of strings and of outputs with an unknown width known.
+        let version = response.retried_on.as_ref().unwrap_or(&routed.version);
+        if let Err(error) = self.response_budget.check_response(&response.response, prepared.encoding)
+            && version.version.signature.batchable
+            && !routed.model.schema.is_remote(&version.version)
+        {
+            return Err(error);
+        }
+
         if let Some(candidates) = &prepared.candidates {
-            let version = response.retried_on.as_ref().unwrap_or(&routed.version);
             response.list = candidates.choose(version, &response.response)?.map(Arc::new);
         }
         Ok(response)

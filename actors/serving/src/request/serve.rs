@@ -9,7 +9,7 @@ use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_proto::peer::RawReply;
 use starling_raft::consensus::Consensus;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::decision_parameters::DecisionParameters;
 use super::error_texts::ErrorTexts;
@@ -33,6 +33,7 @@ use crate::placement::over_budget::OverBudgetFile;
 use crate::placement::readiness::ReadinessBoard;
 use crate::placement::usage::VersionUsage;
 use crate::request_schema::ranking::ServedList;
+use crate::response_budget::ResponseBudget;
 use crate::routing::catching_up::CatchUpState;
 use crate::routing::decision_ids::DecisionIds;
 use crate::routing::router::Routed;
@@ -91,6 +92,8 @@ pub struct Prediction {
     pub account: Option<RequestTimer>,
     /// Copies for shadows, to be dropped when the encoder is done.
     pub copies: Option<Copies>,
+    /// The share of a large response in the node's budget, to be dropped when the encoder is done.
+    pub memory: Option<OwnedSemaphorePermit>,
 }
 
 impl Prediction {
@@ -117,6 +120,7 @@ pub(crate) struct InferenceInner {
     pub(crate) consensus: Consensus,
     pub(crate) host: VersionHost,
     pub(crate) admission: Arc<Admission>,
+    pub(crate) response_budget: ResponseBudget,
     pub(crate) decisions: DecisionIds,
     pub(crate) recent_decisions: RecentDecisions,
     pub(crate) records: Arc<DecisionRing>,

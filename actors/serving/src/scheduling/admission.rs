@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 /// Delay that a client refused for lack of memory should wait before it tries again. It allows time for large
 /// requests to finish and release their memory.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Requests that are still being received may use all but `1 / SHARE_DIVISOR` of the memory. That share is
 /// kept for complete requests, however many clients stop halfway.
 const SHARE_DIVISOR: u64 = 4;

@@ -23,7 +23,7 @@ use crate::traffic::RequestOutcome;
 use crate::traffic::non_finite::NonFinite;
 use crate::traffic::series_end::LastChange;
 
-const CODES: [&str; 9] = [
+const CODES: [&str; 10] = [
     "OK",
     "INVALID_ARGUMENT",
     "NOT_FOUND",
@@ -33,6 +33,7 @@ const CODES: [&str; 9] = [
     "CANCELLED",
     "INTERNAL",
     "UNIMPLEMENTED",
+    "OUT_OF_RANGE",
 ];
 
 /// Upper bounds in seconds: 100 µs to 10 s.
@@ -80,6 +81,7 @@ pub fn code_of(error: &InferError) -> &'static str {
         Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
         Code::Unavailable => "UNAVAILABLE",
         Code::Cancelled => "CANCELLED",
+        Code::OutOfRange => "OUT_OF_RANGE",
         Code::Unimplemented => "UNIMPLEMENTED",
         _ => "INTERNAL",
     }

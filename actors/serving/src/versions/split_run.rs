@@ -12,6 +12,7 @@ use starling_engine::batching::oversize::{SplitRequest, join, part_rows};
 use starling_engine::tensor::check::CheckedRequest;
 
 use super::served_version::ServedVersion;
+use crate::response_budget::ResponseSize;
 use crate::scheduling::queue::{Arrival, ArrivalKind};
 use crate::timed_response::TimedResponse;
 
@@ -73,9 +74,18 @@ impl ServedVersion {
             let arrival = Arrival { request: Arc::new(part), check, terms, deadline, for_service, kind };
             async move { self.serve_unsplit(&arrival).await }
         };
+        // Strings and outputs of unknown width can exceed the estimate, so each part's real size is added up.
+        let budget_bytes =
+            if self.plan.remote.is_some() { u64::MAX } else { self.plan.runtime.response_bytes_max };
+        let request_rows = request.rows as u64;
+        let mut size = ResponseSize::default();
         let answers: Vec<TimedResponse> = stream::iter(oversize.parts(max_rows).enumerate())
             .map(answer_part)
             .buffered(PARTS_PER_INSTANCE * self.plan.instances())
+            .and_then(move |answer: TimedResponse| {
+                size = size.with_response(&answer.response);
+                std::future::ready(size.check_any_encoding(request_rows, budget_bytes).map(|()| answer))
+            })
             .try_collect()
             .await?;
 

@@ -428,7 +428,12 @@ fn columns(
     let read = |(spec, tensor): (&TensorSpec, &TensorLocation)| {
         let damaged =
             |reason: String| format!("'{}' in the response of its process is corrupt: {reason}", spec.name);
-        let raw = memory.read(tensor).map_err(|error| damaged(error.to_string()))?;
+        let raw = memory.read(tensor).map_err(|error| match error.kind() {
+            io::ErrorKind::OutOfMemory => {
+                format!("'{}' in the response of its process is too large: {error}", spec.name)
+            }
+            _ => damaged(error.to_string()),
+        })?;
         column(spec.data_type, tensor.shape.clone(), raw).map_err(damaged)
     };
     let columns = specs.iter().copied().zip(&tensors).map(read).collect::<Result<_, _>>()?;

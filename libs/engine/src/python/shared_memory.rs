@@ -11,11 +11,14 @@ use bytes::Bytes;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, memfd_create};
 
 use super::wire::TensorLocation;
+use crate::process::memory::free_bytes;
 
 /// Size of each half, and so of the largest request or response. Only what was written takes memory.
 const HALF_BYTES: u64 = 4 << 30;
 /// Memory of each half that is kept from run to run.
 const KEPT_BYTES_MAX: u64 = 16 << 20;
+/// A smaller tensor is copied without reading the free memory, which takes several system calls.
+const UNCHECKED_BYTES_MAX: u64 = 16 << 20;
 /// Smaller chunks of a request are written together.
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -57,6 +60,17 @@ impl SharedMemory {
         if tensor.bytes > HALF_BYTES {
             return Err(io::Error::other("it is larger than the memory"));
         }
+        if tensor.bytes > UNCHECKED_BYTES_MAX
+            && let Some(free) = free_bytes().filter(|free| tensor.bytes > *free)
+        {
+            let reason = format!(
+                "it has {} MiB, and the node has {} MiB free; send fewer rows",
+                tensor.bytes >> 20,
+                free >> 20
+            );
+            return Err(io::Error::new(io::ErrorKind::OutOfMemory, reason));
+        }
+
         let mut contents = vec![0; tensor.bytes as usize];
         self.responses.read_exact_at(&mut contents, tensor.offset)?;
         Ok(contents.into())

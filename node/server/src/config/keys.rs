@@ -153,7 +153,7 @@ pub(crate) const KEYS: &[ConfigKey] = &[
     key(LIMITS, "max_request_bytes", Field::Bytes(1024, |s| &mut s.max_request_bytes), "64MiB",
         "Maximum size of an inference request. Larger requests are rejected before they are read."),
     key(LIMITS, "max_request_bytes_in_flight", Field::Bytes(0, |s| &mut s.max_request_bytes_in_flight), "0",
-        "Memory for the tensors of all inference requests in the node, including partly received ones. The same amount again is available for responses that clients have not read yet, a quarter of it per connection. A request that does not fit gets RESOURCE_EXHAUSTED (429), unless it is the only one. 0 means an eighth of the memory available to the node, between 64MiB and 1GiB."),
+        "Memory for the tensors of all inference requests in the node, including partly received ones. The same amount again is available for responses that clients have not read yet, a quarter of it per connection. Responses that are being computed may take twice the amount, and at least 128MiB. A request that does not fit gets RESOURCE_EXHAUSTED (429), unless it is the only one. 0 means an eighth of the memory available to the node, between 64MiB and 1GiB."),
     key(LIMITS, "model_memory", Field::Bytes(0, |s| &mut s.model_memory), "0",
         "[Memory for loaded models](../guides/operate/placement.md#the-memory-budget), including Python \
          processes. Idle versions are unloaded to stay within it, and a version that does not fit fails \

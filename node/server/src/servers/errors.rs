@@ -27,6 +27,7 @@ pub(super) fn infer_status(error: &InferError) -> Status {
             infer_status(&error.clone().into_description_only())
         }
         InferError::NotFound(_) => Status::not_found(text),
+        InferError::ResponseTooLarge(_) => Status::out_of_range(text),
         InferError::Overloaded { retry_after, .. } => exhausted(text, *retry_after),
         InferError::DeadlineExceeded(_) => Status::deadline_exceeded(text),
         InferError::Unavailable(_) => Status::unavailable(text),
@@ -60,6 +61,7 @@ pub(super) fn infer_http(error: &InferError) -> (StatusCode, Option<Duration>) {
     match error {
         InferError::InvalidArgument(_) | InferError::RefusedByModel(_) => (StatusCode::BAD_REQUEST, None),
         InferError::NotFound(_) => (StatusCode::NOT_FOUND, None),
+        InferError::ResponseTooLarge(_) => (StatusCode::PAYLOAD_TOO_LARGE, None),
         InferError::Overloaded { retry_after, .. } => (StatusCode::TOO_MANY_REQUESTS, Some(*retry_after)),
         InferError::DeadlineExceeded(_) => (StatusCode::GATEWAY_TIMEOUT, None),
         InferError::Unavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, None),
@@ -172,6 +174,7 @@ mod tests {
             (InferError::DeadlineExceeded("x".into()), Code::DeadlineExceeded, 504),
             (InferError::Unavailable("x".into()), Code::Unavailable, 503),
             (cut_off(), Code::Unavailable, 503),
+            (InferError::ResponseTooLarge("x".into()), Code::OutOfRange, 413),
             (InferError::Cancelled, Code::Cancelled, 499),
             (InferError::Internal("x".into()), Code::Internal, 500),
             (InferError::Unimplemented("x".into()), Code::Unimplemented, 501),

@@ -85,7 +85,7 @@ async fn predict(
 
     // `decision_params` describe how the request was routed, and `account` is its timer. Dropping `copies` starts the
     // mirrored requests to shadow versions.
-    let Prediction { response, decision_params, mut account, copies, .. } =
+    let Prediction { response, decision_params, mut account, copies, memory, .. } =
         inference.predict(request, &context).await?;
     let mut answer = Response::new(ResponseBody::Nothing);
     answer.headers_mut().insert(header::CONTENT_TYPE, CONTENT_TYPE);
@@ -102,6 +102,7 @@ async fn predict(
 
     RequestTimer::stop_clock(&mut account);
     let message = encode(&response, decision_params.as_ref());
+    drop(memory);
     RequestTimer::close(account, caller.peer.unsent.check_budget(message.len()))?;
     *answer.body_mut() = ResponseBody::Message(message, copies.map(Box::new));
     Ok(answer)

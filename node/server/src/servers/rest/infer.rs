@@ -204,11 +204,12 @@ pub(super) async fn run_inference(
     let traced = caller.traced.map(Arc::as_ref);
     let request_id = caller.request_id.as_str();
     let as_sent = if json.is_some() { SentDetails::protocol_call() } else { form.as_sent() };
+    let as_sent = SentDetails { wants_json: form.writes_json(&request), ..as_sent };
     let context = RequestContext { traced, request_id, as_sent, ..context };
 
     // `reply` is the raw response of a remote service, `list` the order of ranked rows, and `account` the request's
     // timer. Dropping `copies` starts the mirrored requests to shadow versions.
-    let Prediction { response: answer, reply, decision_params, list, mut account, copies } =
+    let Prediction { response: answer, reply, decision_params, list, mut account, copies, memory } =
         inference.predict_with_json(request, &context, json).await.map_err(RestError::from_prediction)?;
     RequestTimer::stop_clock(&mut account);
     if let Some(list) = list {
@@ -232,7 +233,13 @@ pub(super) async fn run_inference(
     let is_plain_text = form.is_plain_text(&answer);
     let encoded = if form.raw_bytes_for_json(&answer) > JSON_BYTES_MAX {
         let decision_params = decision_params.to_vec();
-        let encoded = node.large_messages.work(move || form.encode(&answer, &decision_params)).await;
+        // The work goes on if the caller disconnects, so it holds the response's share of the budget.
+        let work = move || {
+            let encoded = form.encode(&answer, &decision_params);
+            drop(memory);
+            encoded
+        };
+        let encoded = node.large_messages.work(work).await;
         encoded.unwrap_or_else(|error| Err(error.to_string()))
     } else {
         form.encode(&answer, &decision_params)

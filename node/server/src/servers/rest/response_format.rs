@@ -2,7 +2,7 @@
 
 use starling_api::rest::decode::OutputEncoding;
 use starling_api::rest::encode::{DecisionFields, Encoded, encode};
-use starling_proto::inference::ModelInferResponse;
+use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_serving::context::SentDetails;
 use starling_serving::request_schema::ranking::ServedList;
 
@@ -14,6 +14,11 @@ pub(super) trait ResponseFormat: Send + 'static {
 
     /// Called after ranking: the response has only the rows that the list returns, in the list's order.
     fn keep_rows(&mut self, _: &ServedList) {}
+
+    /// Whether any output that this request asks for is written as JSON.
+    fn writes_json(&self, _: &ModelInferRequest) -> bool {
+        true
+    }
 
     /// Number of raw bytes in the outputs that are written as JSON.
     fn raw_bytes_for_json(&self, answer: &ModelInferResponse) -> usize;
@@ -28,6 +33,13 @@ pub(super) trait ResponseFormat: Send + 'static {
 }
 
 impl ResponseFormat for OutputEncoding {
+    fn writes_json(&self, request: &ModelInferRequest) -> bool {
+        if request.outputs.is_empty() {
+            return !self.is_binary("");
+        }
+        request.outputs.iter().any(|output| !self.is_binary(&output.name))
+    }
+
     fn raw_bytes_for_json(&self, answer: &ModelInferResponse) -> usize {
         let outputs = answer.outputs.iter().zip(&answer.raw_output_contents);
         outputs.filter(|(output, _)| !self.is_binary(&output.name)).map(|(_, raw)| raw.len()).sum()
