@@ -10,6 +10,8 @@ from .errors import InvalidRequest
 ROWS_MAX = 1000
 # The key in `DataFrame.attrs` for the number of rows, if they had no index and the client has numbered them.
 NUMBERED_ROWS = "starling_numbered_rows"
+# The key in `DataFrame.attrs` that is set if the requests had fewer than ROWS_MAX rows, because of their size.
+HALVED = "starling_halved"
 REMEDIES = (
     "pass `labels.to_numpy()` to match them by position, or give the predictions the index of their rows, as in "
     "`predictions.index = X_test.index`"
@@ -36,7 +38,11 @@ def check_row_numbers(value_index: Any, predictions: Any) -> None:
     index = predictions.index
     if index.dtype.kind not in "iu":
         return
-    is_numbering = (index.to_numpy("int64", na_value=-1) % ROWS_MAX == predictions.starling_row).all()
+    first_rows = index.to_numpy("int64", na_value=-1) - predictions.starling_row
+    if HALVED in predictions.attrs:
+        is_numbering = (first_rows.groupby(predictions.starling_decision.to_numpy()).nunique() == 1).all()
+    else:
+        is_numbering = (first_rows % ROWS_MAX == 0).all()
     if not is_numbering and not counts_from_zero(index):
         return
     problem = "the predictions have only row numbers, and the values have another index"

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
 from . import arrow_data, frames, inspection, reports
-from .alignment import NUMBERED_ROWS, ROWS_MAX, aligned
+from .alignment import HALVED, NUMBERED_ROWS, ROWS_MAX, aligned
 from .binary import Binary, flags, show
-from .errors import InvalidRequest, NotFound, StarlingError
+from .errors import InvalidRequest, NotFound, StarlingError, TooLarge
 from .messages import NOTICES, PACKING, PushMessages
 from .transport import Transport, check_token, check_url
 
@@ -200,9 +200,7 @@ class Cluster:
         rows = table
         count = frames.count(rows)
         index = rows.index if hasattr(rows, "iloc") else pandas.RangeIndex(count)
-        spans = (range(start, min(start + ROWS_MAX, count)) for start in range(0, count, ROWS_MAX))
-        parts = [self._predict(path, frames.taken(rows, span), index[span.start : span.stop], count) for span in spans]
-        predictions = frames.joined(parts) if parts else pandas.DataFrame(index=index)
+        predictions = self._predict_in_parts(path, rows, index) if count else pandas.DataFrame(index=index)
         if not has_index:
             predictions.attrs[NUMBERED_ROWS] = count
         return predictions
@@ -295,15 +293,36 @@ class Cluster:
     def _route(self, name: str) -> Any:
         return next(iter(self._json("get", "routes", name)), {})
 
-    def _predict(self, path: str, rows: Any, index: Any, all_rows: int = 0) -> "pandas.DataFrame":
+    def _predict_in_parts(self, path: str, rows: Any, index: Any) -> "pandas.DataFrame":
+        """Halves the parts only after a 413, because a ranking and a reward belong to a whole request."""
+        parts = []
+        start, size = 0, ROWS_MAX
+        limit = f"one call takes at most {ROWS_MAX}" if len(index) > ROWS_MAX else None
+        while start < len(index):
+            span = range(start, min(start + size, len(index)))
+            try:
+                parts.append(self._predict(path, frames.taken(rows, span), index[span.start : span.stop], limit))
+                start = span.stop
+            except TooLarge as error:
+                if len(span) == 1:
+                    raise
+                size = (len(span) + 1) // 2
+                limit = limit or f"they must fit into one request: {error}"
+        predictions: pandas.DataFrame = frames.joined(parts)
+        if size < ROWS_MAX:
+            predictions.attrs[HALVED] = True
+        return predictions
+
+    def _predict(self, path: str, rows: Any, index: Any, limit: str | None = None) -> "pandas.DataFrame":
+        """`limit` is the reason why these rows are only a part of the caller's."""
         answer, headers = self._transport.post(
             path, frames.encoded(frames.as_table(rows)), {"x-starling-classes": "true"}
         )
         answered = json.loads(answer)
         answered = answered if isinstance(answered, list) else [answered]
         ranked = headers["x-starling-ranked-rows"]
-        if ranked is not None and all_rows > ROWS_MAX:
-            raise InvalidRequest(f"the model ranks its rows, so one call takes at most {ROWS_MAX}")
+        if ranked is not None and limit:
+            raise InvalidRequest(f"the model ranks its rows, so {limit}")
         places = list(range(len(answered))) if ranked is None else [int(one) for one in ranked.split(",") if one]
         frame = frames.as_frame(answered, json.loads(headers["x-starling-classes"] or "{}"))
         frame["starling_decision"] = headers["x-starling-decision"]

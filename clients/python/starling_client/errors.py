@@ -12,6 +12,10 @@ class InvalidRequest(StarlingError):
     """The rows, the model or an argument were refused."""
 
 
+class TooLarge(InvalidRequest):
+    """The request or its response exceeds a limit of the node."""
+
+
 class NotFound(StarlingError):
     """There is no such model, version or prediction."""
 

@@ -1,5 +1,6 @@
 """Sends requests to the REST port. It follows no redirect, and uses no proxy."""
 
+import contextlib
 import http.client
 import ipaddress
 import json
@@ -11,12 +12,13 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import SplitResult, urlsplit
 
-from .errors import InvalidRequest, NotFound, PermissionDenied, StarlingError, Unavailable
+from .errors import InvalidRequest, NotFound, PermissionDenied, StarlingError, TooLarge, Unavailable
 
 ERRORS: dict[int, type[StarlingError]] = {
-    **dict.fromkeys((400, 413, 415, 422), InvalidRequest),
+    **dict.fromkeys((400, 415, 422), InvalidRequest),
     **dict.fromkeys((401, 403), PermissionDenied),
     404: NotFound,
+    413: TooLarge,
     **dict.fromkeys((429, 502, 503, 504), Unavailable),
 }
 # The node has not done the work, so sending the request again repeats nothing.
@@ -52,7 +54,9 @@ class Transport:
             headers = {**headers, "Authorization": f"Bearer {self.token}"}
         try:
             connection.sock.settimeout(self.timeout)
-            connection.request("POST", address.path.rstrip("/") + path, body, headers)
+            # The node refuses a large request by its headers, and may close the connection before the body is sent.
+            with contextlib.suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
+                connection.request("POST", address.path.rstrip("/") + path, body, headers)
             response = connection.getresponse()
             return response, response.read()
         except (OSError, http.client.HTTPException) as error:

@@ -32,6 +32,7 @@ import pytest
 import warm_python
 from chain_cases import network, through
 from native_cases import MIXED, NAMES, NUMBER
+from onnx_file import identity
 from PIL import Image
 from sampling import sampled
 from sklearn.compose import make_column_transformer
@@ -595,6 +596,49 @@ class Values(unittest.TestCase):
 
         cluster.push("decimals", describe, sample=rows)
         self.assertEqual(cluster.predict("decimals", rows).output.tolist(), describe(rows))
+
+
+class LargeRequests(unittest.TestCase):
+    # The first rows are short, so the parts have several sizes.
+    TEXTS = pd.DataFrame({"text": [f"{row}" + "x" * (10 if row < 300 else 1000) for row in range(600)]})
+
+    @classmethod
+    def setUpClass(cls):
+        cls.node = Node("--max-request-bytes", "64KiB")
+        cls.addClassCleanup(cls.node.stop)
+        cls.node.serve("echo", "v1", identity([("text", "same", "BYTES", [-1])]))
+        cls.node.apply("Model", "echo", {"capture": {"audit": "required"}})
+        cls.cluster = starling.connect(cls.node.grpc, binary=BINARY)
+
+    def test_rows_are_divided_after_a_413_and_take_their_labels(self):
+        found = self.cluster.predict("echo", self.TEXTS)
+        self.assertEqual(found.iloc[:, 0].tolist(), self.TEXTS.text.tolist())
+        self.assertGreater(found.starling_decision.value_counts().nunique(), 1)
+
+        labels = pd.Series(range(600), dtype=float)
+        last = found[400:]
+        with self.assertRaisesRegex(starling.InvalidRequest, "only row numbers"):
+            self.cluster.feedback(last, labels=labels[300:500])
+        self.assertEqual(self.cluster.feedback(last, labels=labels), 200)
+        sql = "SELECT inputs.text, value FROM echo JOIN labels USING (decision) ORDER BY value"
+        self.assertEqual([row["text"] for row in self.node.query(sql)], self.TEXTS.text[400:].tolist())
+
+    def test_one_row_that_is_too_large_is_refused_although_the_node_stops_reading(self):
+        with self.assertRaisesRegex(starling.InvalidRequest, "max_request_bytes"):
+            self.cluster.predict("echo", [{"text": "x" * (40 << 20)}])
+
+    def test_the_rows_of_a_ranking_are_not_divided(self):
+        self.node.serve("ranker", "v1", sum_of("x0"))
+        self.node.apply("Model", "ranker", {"rank": {"items": "text", "top": 3}})
+        rows = pd.DataFrame({"x0": np.arange(400.0), "text": [f"{row:0200}" for row in range(400)]})
+        eventually(
+            "the model ranks",
+            lambda: self.node.post("/v1/models/ranker:predict", rows[:2].to_dict("records"))[1][
+                "x-starling-ranked-rows"
+            ],
+        )
+        with self.assertRaisesRegex(starling.InvalidRequest, "ranks its rows, so they must fit into one request"):
+            self.cluster.predict("ranker", rows)
 
 
 class Readme(unittest.TestCase):
