@@ -156,6 +156,14 @@ struct SqlColumn {
     has_files: bool,
 }
 
+impl SqlColumn {
+    /// Whether the column is compared as a star selects it. A query of such columns needs no subquery, whose planning
+    /// time grows with the square of its columns.
+    fn is_plain(&self) -> bool {
+        !self.has_files && self.expression == quoted(&self.name)
+    }
+}
+
 /// The columns that are compared.
 struct SelectedColumns<'a> {
     /// The SQL select list, such as `inputs.*`.
@@ -263,11 +271,13 @@ where
             Ok(report)
         };
 
+        let measured =
+            Vec::from_iter(reference.columns.iter().filter(|(_, it)| it.kind.is_some() || it.time.is_some()));
         let kind_of = |logged: &str| {
-            let mut measured =
-                reference.columns.iter().filter(|(_, it)| it.kind.is_some() || it.time.is_some());
-            let (_, column) =
-                measured.find(|(name, _)| *name == logged || is_logged_as(logged, name, reference))?;
+            let (_, column) = measured
+                .iter()
+                .copied()
+                .find(|(name, _)| *name == logged || is_logged_as(logged, name, reference))?;
             kind_of(column)
         };
 
@@ -457,8 +467,7 @@ where
         if selected.columns.is_empty() {
             selected.columns = self.columns(&file_sample_sql).await?;
         }
-        let is_plain = |column: &SqlColumn| !column.has_files && column.expression == quoted(&column.name);
-        if selected.columns.iter().all(is_plain) {
+        if selected.columns.iter().all(SqlColumn::is_plain) {
             sample.files.push((self.query)(all).await?);
             return Ok(sample);
         }

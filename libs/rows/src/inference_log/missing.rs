@@ -135,7 +135,7 @@ fn unwrap_fields(expr: Expr) -> Result<Transformed<Expr>> {
     })
 }
 
-fn has_floats(data_type: &DataType) -> bool {
+pub(super) fn has_floats(data_type: &DataType) -> bool {
     if let DataType::List(element) = data_type {
         has_floats(element.data_type())
     } else {
@@ -143,7 +143,7 @@ fn has_floats(data_type: &DataType) -> bool {
     }
 }
 
-fn nan_as_null(column: &ArrayRef) -> Result<ArrayRef> {
+pub(super) fn nan_as_null(column: &ArrayRef) -> Result<ArrayRef> {
     if let Some(lists) = column.as_list_opt::<i32>() {
         let (element, offsets, values, nulls) = lists.clone().into_parts();
         let values = nan_as_null(&values)?;

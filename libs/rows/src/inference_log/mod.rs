@@ -6,6 +6,7 @@ pub mod cases;
 pub(crate) mod column_names;
 pub(crate) mod condition;
 mod events_table;
+mod flattening;
 mod joined_tables;
 mod label_joins;
 pub mod labels;

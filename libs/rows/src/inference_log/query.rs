@@ -24,6 +24,7 @@ use datafusion::sql::parser::Statement;
 use futures::StreamExt;
 
 use super::events_table;
+use super::flattening::{Stars, flatten};
 use super::joined_tables::JoinedTables;
 use super::label_joins;
 use super::labels;
@@ -164,6 +165,7 @@ pub async fn write_query_result(
     let state = context.state();
     let dialect = state.config().options().sql_parser.dialect;
     let mut statement = state.sql_to_statement(sql, &dialect)?;
+    let mut stars = Stars::new();
     if let Statement::Statement(statement) = &mut statement {
         let is_model = |name: &&str| recordings.iter().any(|recording| recording.model == *name);
         shadowed::resolve(statement.as_mut(), BUILT_IN.into_iter().filter(is_model).collect());
@@ -173,7 +175,7 @@ pub async fn write_query_result(
             .map(|(name, _)| name.as_str());
         let tables_with_row = tables_with_row.chain([PREDICTIONS, labels_name]).map(str::to_owned).collect();
         label_joins::match_rows(statement.as_mut(), labels_name, tables_with_row);
-        wildcards::expand_wildcards(statement.as_mut(), &schemas);
+        stars = wildcards::expand_wildcards(statement.as_mut(), &schemas);
     }
 
     let plan = match state.statement_to_plan(statement).await {
@@ -193,11 +195,12 @@ pub async fn write_query_result(
     read_only.verify_plan(&plan)?;
 
     let rows = context.execute_logical_plan(missing::rewrite_query(plan, extra.keeps_nan)?).await?;
-    let schema: SchemaRef = Arc::clone(rows.schema().inner());
+    let no_rows = RecordBatch::new_empty(Arc::clone(rows.schema().inner()));
+    let schema = flatten(no_rows, &stars, extra.keeps_nan)?.schema();
     let mut rows = rows.execute_stream().await.map_err(planning_error)?;
     let mut writer = Writer::new(format, &schema, out)?;
     while let Some(batch) = rows.next().await {
-        writer.write(batch?)?;
+        writer.write(flatten(batch?, &stars, extra.keeps_nan)?)?;
     }
 
     let column = |field: &FieldRef| (field.name().clone(), type_name(field.data_type()).to_owned());

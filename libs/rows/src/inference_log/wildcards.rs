@@ -1,5 +1,5 @@
 //! Expands `inputs.*` in SQL to one column per input, because DataFusion expands `*` only for tables. The result column
-//! of `inputs.age` is named `age`.
+//! of `inputs.age` is named `age`. Where possible, a star selects its struct instead, which `flattening` expands.
 //! Also lets queries use a field's own name (the one that the model uses) if the log stores it under another name.
 
 use std::collections::{HashMap, HashSet};
@@ -7,15 +7,21 @@ use std::ops::ControlFlow;
 
 use datafusion::arrow::datatypes::{DataType, FieldRef, Fields, SchemaRef};
 use datafusion::sql::sqlparser::ast::{
-    Expr, Ident, ObjectName, Query, Select, SelectItem, SelectItemQualifiedWildcardKind, SetExpr,
-    TableFactor, VisitMut, VisitorMut, visit_expressions_mut,
+    Expr, GroupByExpr, Ident, ObjectName, OrderByKind, Query, Select, SelectItem,
+    SelectItemQualifiedWildcardKind, SetExpr, Statement, TableFactor, VisitMut, VisitorMut,
+    visit_expressions, visit_expressions_mut,
 };
 
 use super::column_names;
+use super::flattening::{StarField, Stars};
 
-/// Expands the stars in queries of any depth. `tables` holds the columns of each table.
-pub(super) fn expand_wildcards(statement: &mut impl VisitMut, tables: &HashMap<String, SchemaRef>) {
-    let _ = statement.visit(&mut WildcardExpander { tables });
+/// Expands the stars in queries of any depth. `tables` holds the columns of each table. Returns the stars that select
+/// their struct instead.
+pub(super) fn expand_wildcards(statement: &mut Statement, tables: &HashMap<String, SchemaRef>) -> Stars {
+    let mut expander = WildcardExpander { tables };
+    let stars = if let Statement::Query(query) = statement { expander.select_structs(query) } else { None };
+    let _ = statement.visit(&mut expander);
+    stars.unwrap_or_default()
 }
 
 struct WildcardExpander<'a> {
@@ -35,6 +41,48 @@ impl VisitorMut for WildcardExpander<'_> {
 }
 
 impl WildcardExpander<'_> {
+    /// Replaces the stars of the outermost `SELECT` by their structs. If the query depends on the expanded list, it stays
+    /// as it is, and the result is `None`.
+    fn select_structs(&self, query: &mut Query) -> Option<Stars> {
+        let mut defined = query.with.iter().flat_map(|with| &with.cte_tables);
+        let hides_table = defined.any(|table| self.tables.contains_key(&table.alias.name.value));
+        let SetExpr::Select(select) = &mut *query.body else { return None };
+        if hides_table || !query.pipe_operators.is_empty() || !is_plain(select) {
+            return None;
+        }
+
+        let mut stars = Stars::new();
+        let mut items = select.projection.clone();
+        let mut other_names = Vec::new();
+        for (index, item) in items.iter_mut().enumerate() {
+            if matches!(item, SelectItem::UnnamedExpr(_) | SelectItem::ExprWithAlias { .. }) {
+                other_names.extend(self.result_name(select, item));
+                continue;
+            }
+            // Any other item, such as the star of a table, has an unknown number of columns.
+            let (parts, fields) = self.star(select, item).filter(|(_, fields)| !fields.is_empty())?;
+            let expr = if let [name] = &parts[..] {
+                Expr::Identifier(name.clone())
+            } else {
+                Expr::CompoundIdentifier(parts)
+            };
+            *item =
+                SelectItem::ExprWithAlias { expr, alias: Ident::with_quote('"', format!("(star {index})")) };
+            stars.insert(index, fields);
+        }
+
+        let mut names = HashSet::new();
+        let are_unique = stars.values().flatten().all(|field| names.insert(&field.result_name));
+        let is_order_dependent =
+            query.order_by.as_ref().is_some_and(|order| depends_on_columns(&order.kind, &names));
+        if !are_unique || is_order_dependent || other_names.iter().any(|name| names.contains(name)) {
+            return None;
+        }
+
+        select.projection = items;
+        Some(stars)
+    }
+
     fn expand_in_set(&self, set: &mut SetExpr) {
         match set {
             SetExpr::Select(select) => self.expand_in_select(select),
@@ -80,7 +128,7 @@ impl WildcardExpander<'_> {
                 && let Some(stored) = column_names::for_name(fields, &name.value)
                 && *stored.name() != name.value
             {
-                *expr = path(parent, stored);
+                *expr = path(parent, stored.name());
             }
             ControlFlow::<()>::Continue(())
         });
@@ -101,6 +149,16 @@ impl WildcardExpander<'_> {
 
     /// The columns that replace `item`; `None` if it is not the star of a column.
     fn columns(&self, select: &Select, item: &SelectItem) -> Option<Vec<SelectItem>> {
+        let (parts, fields) = self.star(select, item)?;
+        let column = |field: StarField| SelectItem::ExprWithAlias {
+            expr: path(&parts, &field.stored_name),
+            alias: Ident::with_quote('"', field.result_name),
+        };
+        Some(fields.into_iter().map(column).collect())
+    }
+
+    /// The name of the struct whose star `item` is, and its fields.
+    fn star(&self, select: &Select, item: &SelectItem) -> Option<(Vec<Ident>, Vec<StarField>)> {
         let SelectItem::QualifiedWildcard(SelectItemQualifiedWildcardKind::ObjectName(ObjectName(parts)), _) =
             item
         else {
@@ -110,12 +168,14 @@ impl WildcardExpander<'_> {
         let parts: Vec<Ident> = parts.iter().filter_map(|part| part.as_ident().cloned()).collect();
         let fields = self.fields(select, &parts)?;
         let stored: HashSet<&String> = fields.iter().map(|field| field.name()).collect();
-        let item = |field: &FieldRef| {
+        let star_field = |field: &FieldRef| {
             let own = column_names::decode_suffixed(field.name()).filter(|own| !stored.contains(own));
-            let alias = Ident::with_quote('"', own.as_ref().unwrap_or_else(|| field.name()));
-            SelectItem::ExprWithAlias { expr: path(&parts, field), alias }
+            StarField {
+                stored_name: field.name().clone(),
+                result_name: own.unwrap_or_else(|| field.name().clone()),
+            }
         };
-        Some(fields.iter().map(item).collect())
+        Some((parts, fields.iter().map(star_field).collect()))
     }
 
     /// Fields of a struct column, which `parts` names with or without its table.
@@ -147,6 +207,29 @@ impl WildcardExpander<'_> {
     }
 }
 
-fn path(parent: &[Ident], field: &FieldRef) -> Expr {
-    Expr::CompoundIdentifier(parent.iter().cloned().chain([Ident::with_quote('"', field.name())]).collect())
+/// Whether the `SELECT` has no clause that can refer to its select list. `WHERE` cannot.
+fn is_plain(select: &Select) -> bool {
+    select.distinct.is_none()
+        && matches!(&select.group_by, GroupByExpr::Expressions(keys, _) if keys.is_empty())
+        && select.having.is_none()
+        && select.qualify.is_none()
+        && select.distribute_by.is_empty()
+        && select.sort_by.is_empty()
+}
+
+/// Whether `ORDER BY` uses a position in the select list, or one of these `names`.
+fn depends_on_columns(order: &OrderByKind, names: &HashSet<&String>) -> bool {
+    let OrderByKind::Expressions(keys) = order else { return true };
+    let found = visit_expressions(keys, |expr| match expr {
+        Expr::Identifier(name) if names.contains(&name.value) => ControlFlow::Break(()),
+        Expr::CompoundIdentifier(parts) if parts.first().is_some_and(|name| names.contains(&name.value)) => {
+            ControlFlow::Break(())
+        }
+        _ => ControlFlow::Continue(()),
+    });
+    found.is_break() || keys.iter().any(|key| matches!(key.expr, Expr::Value(_)))
+}
+
+fn path(parent: &[Ident], field: &str) -> Expr {
+    Expr::CompoundIdentifier(parent.iter().cloned().chain([Ident::with_quote('"', field)]).collect())
 }

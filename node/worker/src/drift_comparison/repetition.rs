@@ -8,7 +8,9 @@ use starling_rows::{RowsError, features};
 use starling_statistics::drift::Divisors;
 use tempfile::NamedTempFile;
 
-use super::{LoggedRows, ROWS_MAX, ROWS_MIN, Sample, SelectedColumns, path_of, quoted, refers_to_column};
+use super::{
+    LoggedRows, ROWS_MAX, ROWS_MIN, Sample, SelectedColumns, SqlColumn, path_of, quoted, refers_to_column,
+};
 use crate::ScoringError;
 
 pub(super) const TOO_FEW_REQUESTS: &str =
@@ -73,17 +75,19 @@ where
             return self.repetition(BTreeSet::new(), sample).await;
         }
         let request = quoted(REQUEST);
-        let mut columns = vec![request.clone()];
-        let without_files = selected.columns.iter().filter(|column| !column.has_files);
-        columns
-            .extend(without_files.map(|column| format!("{} AS {}", column.expression, quoted(&column.name))));
-        let probe = (self.query)(format!(
-            "SELECT {} FROM (SELECT decision AS {request}, {} FROM {} AND \"row\" < {PROBED_PER_REQUEST}) LIMIT {PROBED_MAX}",
-            columns.join(", "),
-            selected.wildcards,
-            sample.source.sql
-        ))
-        .await?;
+        let mut sql = format!(
+            "SELECT decision AS {request}, {} FROM {} AND \"row\" < {PROBED_PER_REQUEST}",
+            selected.wildcards, sample.source.sql
+        );
+        if !selected.columns.iter().all(SqlColumn::is_plain) {
+            let mut columns = vec![request];
+            let without_files = selected.columns.iter().filter(|column| !column.has_files);
+            columns.extend(
+                without_files.map(|column| format!("{} AS {}", column.expression, quoted(&column.name))),
+            );
+            sql = format!("SELECT {} FROM ({sql})", columns.join(", "));
+        }
+        let probe = (self.query)(format!("{sql} LIMIT {PROBED_MAX}")).await?;
         self.repetition(features::repeating(path_of(&probe), REQUEST).await?, sample).await
     }
 
