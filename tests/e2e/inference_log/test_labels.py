@@ -85,6 +85,21 @@ def stored_texts():
 
 
 class LabelsTest(unittest.TestCase):
+    def test_only_a_join_that_drops_the_labels_of_other_models_goes_without_them(self):
+        for model, value in (("near", 7001), ("far", 7002)):
+            serve(model, {})
+            send({"decision": predict(model, 1), "value": value})
+        join = "near p JOIN labels l ON p.decision = l.decision"
+        for rest, expected in (
+            (f"{join} WHERE", ["7001.0"]),
+            ("near LEFT JOIN labels l USING (decision) WHERE", ["7001.0"]),
+            ("labels l LEFT JOIN near USING (decision) WHERE", ["7001.0", "7002.0"]),
+            ("labels l WHERE decision NOT IN (SELECT decision FROM near) AND", ["7002.0"]),
+            (f"{join} OR l.value > 0 WHERE", ["7001.0", "7002.0"]),
+            (f"{join} UNION SELECT value FROM labels WHERE", ["7001.0", "7002.0"]),
+        ):
+            self.assertEqual(query(f"SELECT value FROM {rest} value IN (7001, 7002) ORDER BY 1"), expected, rest)
+
     def test_an_import_counts_every_row_and_reads_ids_that_pandas_wrote_as_floats(self):
         serve("orders", {})
         for order in range(1, 5):

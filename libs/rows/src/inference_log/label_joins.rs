@@ -1,13 +1,14 @@
 //! Adds `row` to a join of `labels` with predictions that names only `decision`. Both tables have a row for each row
 //! of a request, so such a join would pair every prediction with the labels of all other rows in its request.
 //! The column `decision` is the prediction id of a request, and `row` is the index within the request.
+//! Also finds the models to which a query's joins limit `labels`, so that no other table is opened.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
     BinaryOperator, Expr, Ident, Join, JoinConstraint, JoinOperator, ObjectName, Query, Select, TableFactor,
-    VisitMut, VisitorMut, visit_expressions,
+    Visit, VisitMut, Visitor, VisitorMut, visit_expressions,
 };
 
 const DECISION: &str = "decision";
@@ -15,7 +16,92 @@ const ROW: &str = "row";
 
 /// `labels` names the table of labels. `tables_with_row` names it too, and all other tables with the column `row`.
 pub(super) fn match_rows(statement: &mut impl VisitMut, labels: &str, tables_with_row: HashSet<String>) {
-    let _ = statement.visit(&mut LabelJoins { labels, tables_with_row });
+    let _ = VisitMut::visit(statement, &mut LabelJoins { labels, tables_with_row });
+}
+
+/// Returns the names of all tables in the query, if it uses `labels` and every use is joined on `decision` with one of
+/// the `models`, in a way that drops the labels of other models.
+pub(super) fn tables_if_limited(
+    query: &Query,
+    labels: &str,
+    models: HashSet<String>,
+) -> Option<HashSet<String>> {
+    let mut tables_with_row = models;
+    tables_with_row.insert(labels.to_owned());
+    let joins = LabelJoins { labels, tables_with_row };
+    let mut uses = LabelUses { joins, names: HashSet::new(), count: 0, limited_count: 0 };
+    let is_complete = Visit::visit(query, &mut uses).is_continue();
+    (is_complete && uses.count > 0 && uses.count == uses.limited_count).then_some(uses.names)
+}
+
+/// Counts the uses of `labels`, and those of them that a join limits to one model.
+struct LabelUses<'a> {
+    joins: LabelJoins<'a>,
+    /// Every part of each table's name.
+    names: HashSet<String>,
+    count: usize,
+    limited_count: usize,
+}
+
+impl Visitor for LabelUses<'_> {
+    type Break = ();
+
+    /// Gives up if `WITH` hides a stored table.
+    fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
+        let mut defined = query.with.iter().flat_map(|with| &with.cte_tables);
+        let hides_table = defined.any(|table| self.joins.tables_with_row.contains(&table.alias.name.value));
+        if hides_table { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+
+    fn pre_visit_relation(&mut self, relation: &ObjectName) -> ControlFlow<()> {
+        for name in relation.0.iter().filter_map(|part| part.as_ident()) {
+            self.count += usize::from(name.value == self.joins.labels);
+            self.names.insert(name.value.clone());
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<()> {
+        for from in &select.from {
+            let mut earlier = Vec::from_iter(self.side(&from.relation));
+            for (index, join) in from.joins.iter().enumerate() {
+                let Some(side) = self.side(&join.relation) else { continue };
+                self.limited_count +=
+                    usize::from(limits_labels(&join.join_operator, index == 0, &earlier, &side));
+                earlier.push(side);
+            }
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+impl LabelUses<'_> {
+    /// An alias that renames columns could call any column `decision`.
+    fn side(&self, table: &TableFactor) -> Option<Side> {
+        match table {
+            TableFactor::Table { alias: Some(alias), .. } if !alias.columns.is_empty() => None,
+            _ => self.joins.side(table),
+        }
+    }
+}
+
+/// Whether the join of `side` keeps only the labels of a model. If `labels` is on the left, only the first join counts,
+/// so that no use is counted twice.
+fn limits_labels(operator: &JoinOperator, is_first: bool, earlier: &[Side], side: &Side) -> bool {
+    let constraint = match operator {
+        JoinOperator::Join(it) | JoinOperator::Inner(it) if side.is_labels || is_first => it,
+        JoinOperator::Left(it) | JoinOperator::LeftOuter(it) if side.is_labels => it,
+        _ => return false,
+    };
+    earlier.iter().filter(|other| other.is_labels != side.is_labels).any(|other| match constraint {
+        JoinConstraint::Using(columns) => is_first && has_column(columns, DECISION),
+        JoinConstraint::On(condition) => equates_decisions(condition, other, side),
+        JoinConstraint::Natural | JoinConstraint::None => false,
+    })
+}
+
+fn has_column(columns: &[ObjectName], name: &str) -> bool {
+    columns.iter().any(|column| column.to_string().trim_matches('"') == name)
 }
 
 struct LabelJoins<'a> {
@@ -79,8 +165,7 @@ fn add_row(constraint: &mut JoinConstraint, earlier: &[Side], side: &Side) {
     match constraint {
         // With several earlier tables, `row` would be ambiguous.
         JoinConstraint::Using(columns) if earlier.len() == 1 && partners.next().is_some() => {
-            let has = |name: &str| columns.iter().any(|column| column.to_string().trim_matches('"') == name);
-            if has(DECISION) && !has(ROW) {
+            if has_column(columns, DECISION) && !has_column(columns, ROW) {
                 columns.push(ObjectName::from(vec![Ident::with_quote('"', ROW)]));
             }
         }

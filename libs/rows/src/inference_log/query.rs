@@ -20,7 +20,8 @@ use datafusion::execution::memory_pool::{FairSpillPool, TrackConsumersPool};
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use datafusion::logical_expr::{col, lit};
 use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
-use datafusion::sql::parser::Statement;
+use datafusion::sql::parser::{DFParser, Statement};
+use datafusion::sql::sqlparser::ast;
 use futures::StreamExt;
 
 use super::events_table;
@@ -72,6 +73,7 @@ const STRUCT_COLUMNS: [&str; 4] = ["parameters", "inputs", "outputs", "kept"];
 const DISPLAYED_MAX: usize = 1_000;
 
 /// The recorded tables of one model, one for each node that keeps its own.
+#[derive(Clone)]
 pub struct LoggedTables {
     pub model: String,
     pub tables: Vec<String>,
@@ -114,7 +116,13 @@ pub async fn write_query_result(
     format: Option<SinkFormat>,
     out: &Path,
 ) -> Result<QuerySummary, RowsError> {
-    let (context, mut schemas, for_labels) = with_tables(recordings, extra.named.as_deref()).await?;
+    let has_model_named_labels = recordings.iter().any(|recording| recording.model == LABELS);
+    let labels_name = if has_model_named_labels { LABELS_FALLBACK } else { LABELS };
+    let joined_models =
+        if extra.named.is_none() { models_of_label_joins(sql, labels_name, recordings) } else { None };
+    let named = if joined_models.is_some() { joined_models.as_deref() } else { extra.named.as_deref() };
+
+    let (context, mut schemas, for_labels) = with_tables(recordings, named).await?;
     if for_labels.is_none() && extra.elsewhere.is_empty() {
         return Err(RowsError::NothingRecorded);
     }
@@ -125,7 +133,7 @@ pub async fn write_query_result(
     ];
     for (name, tables, empty_rows, required_columns) in others {
         let Some(tables) = tables else { continue };
-        let is_needed = extra.named.is_none() || sql.contains(name);
+        let is_needed = named.is_none() || sql.contains(name);
         let mut table =
             joined_or_empty(&context, if is_needed { tables } else { &[] }, &empty_rows, required_columns)
                 .await?;
@@ -136,13 +144,13 @@ pub async fn write_query_result(
         add(&context, name, table)?;
     }
 
-    let has_model_named_labels = recordings.iter().any(|recording| recording.model == LABELS);
-    let labels_name = if has_model_named_labels { LABELS_FALLBACK } else { LABELS };
-
     // Opening the stored labels takes time, so other queries get only their columns.
     let labels = match for_labels {
         Some(for_labels) if sql.contains(labels_name) => {
-            labels::table(&context, recordings, for_labels).await?
+            let is_joined =
+                |it: &&LoggedTables| joined_models.as_ref().is_none_or(|models| models.contains(&it.model));
+            let labelled = Vec::from_iter(recordings.iter().filter(is_joined).cloned());
+            labels::table(&context, &labelled, for_labels).await?
         }
         _ => labels::empty()?,
     };
@@ -206,6 +214,24 @@ pub async fn write_query_result(
     let column = |field: &FieldRef| (field.name().clone(), type_name(field.data_type()).to_owned());
     let columns = schema.fields().iter().map(column).collect();
     Ok(QuerySummary { rows: writer.finish(out)?, columns, notes })
+}
+
+/// The models that a query names, if it needs no labels or predictions of any other. `None` also for invalid SQL, which
+/// the planner reports.
+fn models_of_label_joins(sql: &str, labels_name: &str, recordings: &[LoggedTables]) -> Option<Vec<String>> {
+    if !sql.contains(labels_name) {
+        return None;
+    }
+    let Statement::Statement(statement) = DFParser::parse_sql(sql).ok()?.pop_front()? else { return None };
+    let ast::Statement::Query(query) = *statement else { return None };
+
+    let models = recordings.iter().map(|recording| recording.model.clone());
+    // Without quotes, the name of a built-in table does not mean the model.
+    let joinable = models.clone().filter(|model| !BUILT_IN.contains(&model.as_str())).collect();
+    let tables = label_joins::tables_if_limited(&query, labels_name, joinable)?;
+    let needs_all = tables.contains(PREDICTIONS) || tables.contains("information_schema");
+    let is_named = |model: &String| tables.contains(model) || tables.contains(&shadowed::second_name(model));
+    (!needs_all).then(|| models.filter(is_named).collect())
 }
 
 fn type_name(data_type: &DataType) -> &'static str {
@@ -575,6 +601,29 @@ mod tests {
             let columns = columns.map(|(name, datatype)| (name.to_owned(), datatype.to_owned())).to_vec();
 
             assert_eq!(answered, QuerySummary { rows: 3, columns, notes: Vec::new() });
+        }
+    }
+
+    #[test]
+    fn a_join_with_labels_opens_only_its_models_if_it_drops_all_other_labels() {
+        let recordings =
+            ["m", "n", "events"].map(|model| LoggedTables { model: model.into(), tables: Vec::new() });
+        for (from, expected) in [
+            ("m JOIN labels USING (decision)", Some("m")),
+            ("labels l JOIN m ON m.decision = l.decision AND l.value > 0", Some("m")),
+            ("m p LEFT JOIN labels l ON p.decision = l.decision, n", Some("m n")),
+            ("labels LEFT JOIN m USING (decision)", None),
+            ("m FULL JOIN labels USING (decision)", None),
+            ("m JOIN labels USING (time)", None),
+            ("m JOIN labels l ON m.decision = l.decision OR l.value > 0", None),
+            ("labels WHERE decision NOT IN (SELECT decision FROM m)", None),
+            ("m JOIN labels USING (decision) UNION SELECT 1 FROM labels", None),
+            ("m JOIN labels USING (decision), predictions", None),
+            ("events JOIN labels USING (decision)", None),
+            ("(WITH m AS (SELECT * FROM feedback) SELECT 1 FROM m JOIN labels USING (decision))", None),
+        ] {
+            let models = models_of_label_joins(&format!("SELECT 1 FROM {from}"), LABELS, &recordings);
+            assert_eq!(models.map(|models| models.join(" ")).as_deref(), expected, "{from}");
         }
     }
 
