@@ -41,6 +41,16 @@ def predict(numbers):
         rows.write("." * len(numbers))
     return [{factor} * number for number in numbers]
 """
+# Notes each start of a process, which fails while the file `outage` exists.
+NEEDS_SERVICE = """
+import os
+with open({starts!r}, "a") as starts:
+    print(os.getpid(), file=starts)
+assert not os.path.exists({outage!r})
+sample = [1.0]
+def predict(numbers):
+    return [2 * number for number in numbers]
+"""
 WITH_PACKAGE = "import {package}\nsample = [1.0]\ndef predict(numbers): return [{package}.FACTOR * x for x in numbers]\n"
 
 
@@ -119,6 +129,31 @@ class BadDays(unittest.TestCase):
         # One crash must not cause the pause of 30 seconds that follows repeated crashes.
         eventually("another process answers", lambda: status_of() == 200, 30)
         self.assert_twice("steady")
+
+    @pytest.mark.long
+    def test_a_working_process_serves_while_another_cannot_start(self):
+        starts, outage = folder / "pair.starts", folder / "pair.outage"
+        code = NEEDS_SERVICE.format(starts=str(starts), outage=str(outage))
+        node.serve("pair", "v1", written("pair", code), "--instances", "2")
+        self.addCleanup(node.run, "model", "delete", "pair")
+
+        def processes():
+            return [pid for pid in map(int, starts.read_text().split()) if living(pid)]
+
+        eventually("both have started", lambda: len(processes()) == 2)
+        healthy, killed = processes()
+        outage.touch()
+        os.kill(killed, signal.SIGKILL)
+
+        def is_paused():
+            self.assert_twice("pair")
+            return any("pair" in line and "delay" in line and "10s" in line for line in node.log().splitlines())
+
+        eventually("the restarts pause", is_paused)
+        outage.unlink()
+        eventually("there are two again", lambda: len(processes()) == 2)
+        self.assertIn(healthy, processes())
+        self.assert_twice("pair")
 
     def test_a_killed_node_leaves_no_process_and_no_files(self):
         node.serve("stuck", "v1", written("stuck", MODEL.format(hold="")))

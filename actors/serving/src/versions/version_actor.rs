@@ -272,7 +272,8 @@ impl VersionState {
         let is_broken = failures.is_broken;
         let failed_starts = failures.failed_starts;
 
-        if is_broken && !self.has_another_device(version, device) {
+        let is_device_working = self.working().any(|other| other.device == device);
+        if is_broken && self.working().next().is_none() && !self.has_another_device(version, device) {
             let reason = format!(
                 "version {} of model '{}' cannot be kept running: {}",
                 version.plan.key.ordinal,
@@ -289,6 +290,7 @@ impl VersionState {
         }
 
         let delay = match ending {
+            _ if is_broken && is_device_working => RESTART_DELAY_MAX,
             _ if is_broken => BROKEN_DEVICE_DELAY,
             InstanceExit::TimedOut => Duration::ZERO,
             _ => restart_delay(failed_starts),
@@ -305,15 +307,15 @@ impl VersionState {
         myself.send_after(delay, move || VersionMessage::Restart(device));
     }
 
-    /// Whether the version still works, or may yet work, on a device other than this one.
+    /// The instances that have an open session, including extra ones.
+    fn working(&self) -> impl Iterator<Item = &InstanceLifecycle> {
+        let all = self.instances.values().map(|(_, lifecycle)| &**lifecycle);
+        all.filter(|lifecycle| lifecycle.is_working.load(Relaxed))
+    }
+
+    /// Whether the version may yet work on a device other than this one.
     fn has_another_device(&self, version: &ServedVersion, broken: Device) -> bool {
-        let works = |device: &Device| {
-            self.failures.get(device).is_none_or(|failures| !failures.is_broken)
-                || self
-                    .instances
-                    .values()
-                    .any(|(_, lifecycle)| lifecycle.device == *device && lifecycle.is_working.load(Relaxed))
-        };
+        let works = |device: &Device| self.failures.get(device).is_none_or(|failures| !failures.is_broken);
         version.plan.devices().unwrap_or_default().iter().filter(|device| **device != broken).any(works)
     }
 
@@ -347,14 +349,25 @@ impl VersionState {
         }
 
         let version = Arc::clone(version);
-        let wanted = version.extra_instances.lock().count();
+        let mut wanted = version.extra_instances.lock().count();
 
-        let extra: Vec<ActorId> = self
+        let mut extra: Vec<ActorId> = self
             .instances
             .iter()
             .filter(|(_, (_, lifecycle))| lifecycle.is_extra)
             .map(|(id, _)| *id)
             .collect();
+        // Instances that are still loading are stopped first.
+        extra.sort_by_cached_key(|id| !self.instances[id].1.is_working.load(Relaxed));
+
+        // The last extra instance stays until a regular one works again.
+        if wanted == 0 && !extra.is_empty() && self.working().all(|lifecycle| lifecycle.is_extra) {
+            wanted = 1;
+            myself.send_after(RESTART_DELAY_MAX, || VersionMessage::AdjustExtraInstances);
+        }
+        if wanted == extra.len() {
+            return Ok(());
+        }
 
         tracing::info!(
             model = version.model(),
