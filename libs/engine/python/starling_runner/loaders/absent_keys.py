@@ -8,8 +8,11 @@ from typing import Any
 
 import numpy
 
+from ..errors import NotServable
+from ..loaded import SAMPLE_NEEDED, Version
 from ..serving import answers
 from . import encoders, samples
+from .features import Estimator, Feature, made_up_rows
 from .independence import package_of
 
 # As `Substitute` in libs/tensors/src/missing.rs has them. A text is `{"text": ...}`.
@@ -17,6 +20,47 @@ ZERO, MISSING_NUMBER, MISSING_TEXT, NOTHING = "zero", "missing_number", "missing
 ROWS_MAX = 8
 # Most values in the records of the trial, unless each key has only one record.
 VALUES_MAX = 200_000
+# Most keys that are tried together. The cost of a trial grows with the square of this number.
+TRIED_KEYS_MAX = 200
+# As in libs/domain/src/models/signature.rs.
+INPUTS_MAX, NAME_BYTES_MAX, NAMES_BYTES_MAX = 20_000, 1024, 2 << 20
+# Nodes below this feature level take only the keys of a sample, or up to 1,000 keys without one.
+ALL_KEYS_SINCE, EARLIER_KEYS_MAX = 21, 1000
+
+
+def check_count(keys: Sequence[Feature], version: Version) -> None:
+    """For a model without a sample."""
+    if len(keys) > INPUTS_MAX:
+        raise NotServable(f"it has {len(keys):,} keys, and a version can have {INPUTS_MAX:,} inputs; {SAMPLE_NEEDED}")
+    if len(keys) > EARLIER_KEYS_MAX:
+        version.require_level(ALL_KEYS_SINCE, f"a DictVectorizer with {len(keys):,} keys and no sample")
+
+
+def with_all_keys(estimator: Estimator, sample: Any, version: Version) -> tuple[Any, list[str]]:
+    """Adds the keys that the sample lacks, with their substitutes as values. Also returns details of the version."""
+    import pandas
+
+    separator = encoders.first_step(estimator.model).separator
+    present = {str(label).partition(separator)[0] for label in sample}
+    lacking = [key for key in estimator.features(()) or () if key.name not in present]
+    if version.inputs:
+        registered = {spec["name"] for spec in version.inputs}
+        added = [key for key in lacking if key.name in registered]
+    else:
+        sizes = [len(str(name).encode(errors="replace")) for name in [*sample, *(key.name for key in lacking)]]
+        fits = len(sizes) <= INPUTS_MAX and max(sizes) <= NAME_BYTES_MAX and sum(sizes) <= NAMES_BYTES_MAX
+        added = lacking if fits and version.lowest_level >= ALL_KEYS_SINCE and not version.follows_a_model else []
+
+    if added:
+        typed = made_up_rows(added)
+        columns = {
+            label: numpy.full(len(sample), value_of(substitute), float if typed[label].dtype.kind == "f" else object)
+            for label, substitute in proposed(estimator.model, typed, list(typed)).items()
+        }
+        sample = pandas.concat([sample, pandas.DataFrame(columns, index=sample.index)], axis=1)
+    left_out = len(lacking) - len(added)
+    detail = f"{left_out:,} keys of the DictVectorizer are not in the sample, and are not inputs."
+    return sample, [detail] if left_out else []
 
 
 def proposed(model: Any, sample: Any, labels: Sequence[Any]) -> dict[Any, Any]:
@@ -70,9 +114,11 @@ def filled(sample: Any, substitutes: dict[Any, Any]) -> Any:
 
 def checked(substitutes: dict[Any, Any], predict: Callable[[Any], Any], rows: Any) -> dict[Any, Any]:
     """Compares each substitute with the library's answer for records without the key. `rows` are prepared."""
-    records = rows.head(max(1, min(ROWS_MAX, VALUES_MAX // max(len(substitutes), 1) ** 2))).to_dict("records")
+    values_per_row = max(len(substitutes) * min(len(substitutes), TRIED_KEYS_MAX), 1)
+    complete = rows.head(max(1, min(ROWS_MAX, VALUES_MAX // values_per_row))).to_dict("records")
+    tried = [label for label, substitute in substitutes.items() if substitute != NOTHING]
 
-    def are_right(labels: Sequence[Any]) -> bool:
+    def are_right(labels: Sequence[Any], records: list[dict[Any, Any]]) -> bool:
         pairs = list(itertools.product(labels, records))
         without = [{key: value for key, value in record.items() if key != label} for label, record in pairs]
         with_it = [record | {label: value_of(substitutes[label])} for label, record in pairs]
@@ -82,15 +128,18 @@ def checked(substitutes: dict[Any, Any], predict: Callable[[Any], Any], rows: An
         except Exception:  # noqa: BLE001 - each library has its own exceptions
             return False
 
-    def wrong_among(labels: Sequence[Any]) -> list[Any]:
-        if not labels or are_right(labels):
+    def wrong_among(labels: Sequence[Any], records: list[dict[Any, Any]]) -> list[Any]:
+        if are_right(labels, records):
             return []
         half = len(labels) // 2
-        return wrong_among(labels[:half]) + wrong_among(labels[half:]) if half else list(labels)
+        return wrong_among(labels[:half], records) + wrong_among(labels[half:], records) if half else list(labels)
 
-    return substitutes | dict.fromkeys(
-        wrong_among([one for one in substitutes if substitutes[one] != NOTHING]), NOTHING
-    )
+    failed = []
+    for start in range(0, len(tried), TRIED_KEYS_MAX):
+        group = tried[start : start + TRIED_KEYS_MAX]
+        others = set(tried).difference(group)
+        failed += wrong_among(group, [{key: row[key] for key in row if key not in others} for row in complete])
+    return substitutes | dict.fromkeys(failed, NOTHING)
 
 
 def is_close(one: Any, other: Any) -> bool:

@@ -67,6 +67,8 @@ def for_rows(base: Loaded, estimator: Estimator, version: Version, sample: Any, 
     sample = two_rows_at_least(sample)
     flags = [column.label for column in Table.of(sample).columns if column.stored == numpy.dtype(bool)]
     if estimator.takes == "records":
+        sample, details = absent_keys.with_all_keys(estimator, sample, version)
+        base = replace(base, details=[*base.details, *details])
         base, match = calling(base, lambda rows: rows.to_dict("records")), match_keys(estimator, sample)
         sample = absent_keys.filled(sample, absent_keys.proposed(estimator.model, sample, match.order))
     else:
@@ -275,7 +277,8 @@ def other_names(lacking: Sequence[str], names: Sequence[str | None], labels: Seq
 def match_keys(estimator: Estimator, sample: Any) -> Match:
     """A DictVectorizer ignores the keys that it does not know. It lists one with `=` by the part before that."""
     by_name = {str(feature.name): feature for feature in estimator.features(()) or ()}
-    order = [label for label in sample if any(str(label).startswith(name) for name in by_name)]
+    names = tuple(by_name)
+    order = [label for label in sample if label in by_name or str(label).startswith(names)]
     return Match(order, {label: by_name[label] for label in order if label in by_name}, list(sample.columns))
 
 

@@ -9,13 +9,11 @@ from typing import Any
 
 from ..errors import NotServable
 from ..loaded import SAMPLE_NEEDED, Call, Loaded, Version
-from . import encoders, independence, samples
+from . import absent_keys, encoders, independence, samples
 from .features import Estimator, Feature, listed, made_up_rows, same_name
 from .labels import library_step
 from .matching import calling, for_rows, names_of, text_places, two_rows_at_least, works
 
-# Most keys of a DictVectorizer that become inputs without a sample. Beyond that they are words, and no columns.
-KEYS_MAX = 1000
 VECTORIZERS = {"sklearn.CountVectorizer", "sklearn.HashingVectorizer", "sklearn.TfidfVectorizer"}
 
 
@@ -57,8 +55,10 @@ def new_ways(
         if sample is not None:
             return for_rows(base, one, version, sample, tries)
         features = one.features(())
-        if features is None or one.takes == "records" and len(features) > KEYS_MAX:
+        if features is None:
             raise NotServable(f"it does not specify how many features it takes; {SAMPLE_NEEDED}")
+        if one.takes == "records":
+            absent_keys.check_count(features, version)
         advised = replace(base, advice=f"it takes more than numbers; {SAMPLE_NEEDED}", is_sample_made_up=True)
         return for_rows(advised, one, version, made_up_rows(features), tries)
 
