@@ -92,11 +92,14 @@ class ModuleGraph(unittest.TestCase):
         self.assertEqual(rust | python, set())
 
     def test_values_depend_on_no_other_crate_and_the_engine_not_on_the_cluster(self) -> None:
-        self.assertEqual(dependencies("libs/tensors") | dependencies("libs/timing"), set())
+        self.assertEqual(dependencies("libs/disk") | dependencies("libs/tensors") | dependencies("libs/timing"), set())
         self.assertEqual(
-            dependencies("libs/engine"), {"libs/domain", "proto", "libs/reason", "libs/tensors", "libs/trees"}
+            dependencies("libs/engine"),
+            {"libs/disk", "libs/domain", "proto", "libs/reason", "libs/tensors", "libs/trees"},
         )
-        self.assertEqual(dependencies("libs/rows"), {"libs/reason", "libs/statistics", "libs/tensors", "libs/timing"})
+        self.assertEqual(
+            dependencies("libs/rows"), {"libs/disk", "libs/reason", "libs/statistics", "libs/tensors", "libs/timing"}
+        )
 
     def test_no_worker_imports_the_command_line(self) -> None:
         self.assertEqual(parts_of_node_in("node/worker"), {"node/api"})

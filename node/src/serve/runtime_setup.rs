@@ -73,7 +73,7 @@ fn python_for(settings: &Settings, host: IpAddr) -> Result<Option<PythonSettings
         variables: settings.python_env.clone(),
         byte_code: Some(folder.join("byte-code")),
         plans: Some(folder.join("plans")),
-        kept_free_bytes: starling_raft::artifacts::reserve_of(&folder),
+        kept_free_bytes: starling_disk::reserve_of(&folder),
         environments: (settings.python_packages == "install").then_some(folder),
         is_node: true,
         ..PythonSettings::new(interpreter)
@@ -136,7 +136,7 @@ mod tests {
         let expected = PythonSettings {
             variables: vec!["HF_HOME".to_owned()],
             environments: Some("/data/python".into()),
-            kept_free_bytes: starling_raft::artifacts::reserve_of("/data".as_ref()),
+            kept_free_bytes: starling_disk::reserve_of("/data".as_ref()),
             byte_code: Some("/data/python/byte-code".into()),
             plans: Some("/data/python/plans".into()),
             is_node: true,

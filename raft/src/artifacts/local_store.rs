@@ -13,10 +13,10 @@ use std::time::{Duration, Instant, SystemTime};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use sha2::{Digest, Sha256};
+use starling_disk::DiskFull;
 use uuid::Uuid;
 
 use super::REGISTRATION_GRACE;
-use super::disk_space::{self, DiskFull};
 use super::registered::ArtifactRefs;
 use super::unpacked::ScratchFolder;
 use crate::atomic_file::sync_folder;
@@ -113,7 +113,7 @@ impl LocalStore {
 
     /// Refuses `bytes` more if they would leave too little space for the Raft log.
     pub(super) fn check_space(&self, bytes: u64) -> io::Result<Result<(), DiskFull>> {
-        disk_space::check_space(self.verified.parent().unwrap_or(&self.verified), bytes)
+        starling_disk::check_space(self.verified.parent().unwrap_or(&self.verified), bytes)
     }
 
     /// Checks the space like [`LocalStore::check_space`] and reserves it for a partial file.
@@ -121,7 +121,7 @@ impl LocalStore {
         let _guard = self.reserving_space.lock();
         let space_check = self.check_space(bytes)?;
         if space_check.is_ok() {
-            disk_space::allocate(file, bytes)?;
+            starling_disk::allocate(file, bytes)?;
         }
         Ok(space_check)
     }

@@ -5,7 +5,6 @@ pub mod artifact_service;
 mod check;
 #[cfg(test)]
 mod copies_tests;
-mod disk_space;
 mod local_store;
 mod registered;
 mod replicate;
@@ -20,12 +19,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use starling_disk::DiskFull;
 use starling_proto::peer::artefacts_server::ArtefactsServer;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::check::{FileToCheck, FilesChecked};
-pub use self::disk_space::{DiskFull, check_space, reserve_of};
 use self::local_store::{LocalStore, ReadSpeed};
 use self::transfer::FetchTarget;
 pub use self::unpacked::ScratchFolder;
@@ -155,7 +154,7 @@ impl ArtifactStore {
 
     /// Whether the disk may be too full to open the Raft log.
     pub(crate) fn is_too_full_to_start(&self) -> io::Result<bool> {
-        disk_space::is_too_full_to_start(self.inner.local_store.folder())
+        starling_disk::is_too_full_to_start(self.inner.local_store.folder())
     }
 
     /// Deletes artifacts whose versions are gone. If the disk is still too full to start, also deletes the unpacked

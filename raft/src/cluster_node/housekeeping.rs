@@ -6,9 +6,10 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures::FutureExt;
+use starling_disk::check_space;
 use tokio::task::spawn_blocking;
 
-use crate::artifacts::{ArtifactStore, check_space};
+use crate::artifacts::ArtifactStore;
 use crate::consensus::state_machine::{Applied, SharedHistory};
 use crate::log::checkpoints::Checkpoints;
 use crate::log::history_transfer::blocking;

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 
 use super::history::{Gaps, History, HistoryError, with_new_views};
 use super::snapshot_file::{SnapshotError, read_snapshot, write_snapshot};
-use crate::artifacts::check_space;
 use crate::test_speedup::speedup;
+use starling_disk::check_space;
 use starling_domain::{EventClass, LogIndex, State};
 
 /// Number of audit events between two checkpoints. Replaying them takes a fraction of a second.

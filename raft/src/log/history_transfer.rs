@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
+use starling_disk::{DiskFull, check_space};
 use starling_proto::peer::list_history_response::Segment;
 use starling_proto::peer::raft_client::RaftClient;
 use starling_proto::peer::{
@@ -19,7 +20,6 @@ use tokio_util::io::ReaderStream;
 use tonic::{Code, Status};
 
 use super::history::{HistoryGap, Listing, SegmentInfo, StagedSegment};
-use crate::artifacts::{DiskFull, check_space};
 use crate::consensus::network;
 use crate::consensus::state_machine::SharedHistory;
 use crate::file_transfer::{self, TransferError};

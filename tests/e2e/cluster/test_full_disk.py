@@ -2,11 +2,16 @@
 
 import json
 import os
+import shutil
+import signal
 import subprocess
+import sys
 import tempfile
 import unittest
 from pathlib import Path
 from unittest import mock
+
+import pytest
 
 import onnx_file
 from node import BINARY, HANG_SECONDS, Node, eventually
@@ -16,6 +21,15 @@ DESCRIPTION_FIELD = 6
 DESCRIPTION_BYTES = 6_000_000
 # More than the disk could hold.
 VERSIONS_MAX = 12
+# Answers with the size of its files. Each process notes that it has started.
+READS_FILES = """
+import os, pathlib
+with open({starts!r}, "a") as starts:
+    print(os.getpid(), file=starts)
+sample = {{"x": [1.0]}}
+def predict(rows):
+    return [sum(len(file.read_bytes()) for file in pathlib.Path().glob("*.bin")) for _ in rows["x"]]
+"""
 
 
 def large_model(number):
@@ -31,14 +45,14 @@ def leave_inodes(disk, count):
 
 @unittest.skipUnless(os.geteuid() == 0, "only root can make a small disk")
 class FullDisk(unittest.TestCase):
-    def node_on_a_small_disk(self):
+    def node_on_a_small_disk(self, *flags, disk_bytes=DISK_BYTES):
         folder = tempfile.mkdtemp(prefix="starling-disk-")
         self.addCleanup(os.rmdir, folder)
-        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", folder], check=True)
+        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={disk_bytes}", "tmpfs", folder], check=True)
         self.addCleanup(subprocess.run, ["umount", folder], check=True)
         usual, tempfile.tempdir = tempfile.tempdir, folder
         try:
-            node = Node()
+            node = Node(*flags)
         finally:
             tempfile.tempdir = usual
         self.addCleanup(node.stop)
@@ -62,6 +76,43 @@ class FullDisk(unittest.TestCase):
         node.run("model", "delete", "large")
         again = self.push(node, "other", VERSIONS_MAX)
         self.assertEqual(again.returncode, 0, again.stderr)
+
+    @pytest.mark.long
+    def test_copies_of_a_python_model_leave_the_reserve_free(self):
+        for count, size in [(1, 24 << 20), (384, 64 << 10)]:
+            with self.subTest(files=count):
+                self.check_copies(count, size)
+
+    def check_copies(self, count, size):
+        with mock.patch.dict(os.environ, TMPDIR=""):
+            node, disk = self.node_on_a_small_disk("--python", sys.executable, disk_bytes=128 << 20)
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        starts, model = folder / "starts", folder / "model"
+        model.mkdir()
+        (model / "model.py").write_text(READS_FILES.format(starts=str(starts)))
+        for number in range(count):
+            (model / f"{number}.bin").write_bytes(os.urandom(size))
+
+        def processes():
+            return [pid for pid in starts.read_text().split() if Path("/proc", pid).exists()]
+
+        def assert_serving():
+            eventually("four processes run", lambda: len(processes()) == 4)
+            status, _, body = node.post("/v1/models/large:predict", {"x": 1})
+            self.assertEqual((status, str(count * size) in body), (200, True), body)
+            # The reserve is 24 MiB. The runner's own files and the Raft log may use some of it.
+            self.assertGreater(shutil.disk_usage(disk).free, 14 << 20)
+
+        node.serve("large", "v1", model, "--instances", "4")
+        assert_serving()
+        self.assertIn("read-only links", node.log())
+        self.assertTrue((model / "0.bin").stat().st_mode & 0o200)
+
+        Path(disk, "other").write_bytes(bytes(max(0, shutil.disk_usage(disk).free - (24 << 20))))
+        killed = processes()[-1]
+        os.kill(int(killed), signal.SIGKILL)
+        eventually("it has ended", lambda: killed not in processes())
+        assert_serving()
 
     def test_a_disk_that_runs_out_of_inodes_is_reported(self):
         with mock.patch.dict(os.environ):

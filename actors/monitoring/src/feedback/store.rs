@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use starling_disk::check_space;
 use starling_domain::decision::{Decision, DecisionNumber};
 use starling_domain::rollouts::Credits;
 use starling_domain::{LogIndex, LogTime, NodeId};
-use starling_raft::artifacts::check_space;
 use starling_serving::erasure::{ErasedRequests, Erasure, Extent};
 use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::draw_counts::AssignmentCell;

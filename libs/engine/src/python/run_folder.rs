@@ -1,10 +1,13 @@
 //! The folder in which the process of a model works. The model may write there: the files that were pushed
 //! stay as they are, and temporary files are deleted when the process ends.
 
-use std::os::unix::fs::symlink;
+use std::fs::{File, Permissions};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use parking_lot::Mutex;
+use rustix::fs::ioctl_ficlone;
 use serde_json::{Value, json};
 use starling_domain::Signature;
 use starling_domain::models::INHERITANCE_SINCE;
@@ -16,7 +19,8 @@ use crate::bundle::{FolderKind, IgnoreRules, chain_parts, python_files};
 use crate::outputs::output_map::OutputMap;
 use crate::{EngineContext, json_outputs, mlserver};
 
-/// Larger files are linked instead of copied, where linking is allowed.
+/// Larger files are linked instead of copied, where linking is allowed. On a node, their copies must leave twice the
+/// disk's reserve free.
 const COPIED_BYTES_MAX: u64 = 16 << 20;
 /// Package that runs the model, as `python3 -m` finds it in the folder.
 pub(super) const RUNNER: &str = "starling_runner";
@@ -28,6 +32,20 @@ const VERSION: &str = "version.json";
 /// The name and the contents of each file of the runner, as `build.rs` lists them.
 const RUNNER_FILES: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/runner_files.rs"));
 
+/// Is held from the check of the free space to its allocation, because several processes may start together.
+static ALLOCATION: Mutex<()> = Mutex::new(());
+
+/// How the files of a model get into the folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CopyRule {
+    All,
+    /// Large files are linked, so the model can change them.
+    LinkLarge,
+    /// Files are linked if their copies would use the disk's reserve. Only for the node's own files, because those
+    /// become read-only.
+    KeepReserve,
+}
+
 /// Deleted when it is dropped.
 pub(super) struct RunFolder {
     folder: TempDir,
@@ -35,8 +53,7 @@ pub(super) struct RunFolder {
 
 impl RunFolder {
     /// Fills the folder with the files of `model`. If `model` is a single file, it is not copied.
-    /// If `may_link` is set, large files are linked and not copied, so the model can change them.
-    pub(super) fn make(model: &Path, may_link: bool, is_registered: bool) -> Result<Self, String> {
+    pub(super) fn make(model: &Path, rule: CopyRule, is_registered: bool) -> Result<Self, String> {
         let folder = tempfile::Builder::new().prefix("python-").tempdir();
         let folder = folder.map_err(|error| format!("no folder can be made for its process: {error}"))?;
         let cannot_fill = |error: io::Error| {
@@ -60,7 +77,7 @@ impl RunFolder {
 
         if model.is_dir() {
             // In the user's own folder, skip the files that a push would ignore. A stored version is already filtered.
-            let is_users_folder = may_link && !is_registered;
+            let is_users_folder = rule == CopyRule::LinkLarge && !is_registered;
             let listing = if is_users_folder {
                 IgnoreRules::new(model).and_then(|ignored| python_files(model, FolderKind::Project(&ignored)))
             } else {
@@ -73,8 +90,17 @@ impl RunFolder {
                 files.retain(|_, file| !part_files.contains(file));
             }
 
+            let mut linked_files = 0_usize;
             for (name, file) in files {
-                link_or_copy(&file, &folder.path().join(MODEL).join(name), may_link).map_err(cannot_fill)?;
+                let destination = folder.path().join(MODEL).join(name);
+                linked_files += usize::from(link_or_copy(&file, &destination, rule).map_err(cannot_fill)?);
+            }
+            if rule == CopyRule::KeepReserve && linked_files > 0 {
+                tracing::warn!(
+                    folder = %model.display(),
+                    linked_files,
+                    "the disk is too full for a copy of a Python model, so its process gets read-only links"
+                );
             }
         }
 
@@ -158,21 +184,47 @@ impl RunFolder {
     }
 }
 
-fn link_or_copy(file: &Path, destination: &Path, may_link: bool) -> io::Result<()> {
+/// Returns true if the file was linked.
+fn link_or_copy(file: &Path, destination: &Path, rule: CopyRule) -> io::Result<bool> {
     if let Some(folder) = destination.parent() {
         fs::create_dir_all(folder)?;
     }
-    if may_link && file.metadata()?.len() > COPIED_BYTES_MAX {
-        return symlink(file.canonicalize()?, destination);
+    let metadata = file.metadata()?;
+    if rule == CopyRule::LinkLarge && metadata.len() > COPIED_BYTES_MAX {
+        return symlink(file.canonicalize()?, destination).map(|()| true);
     }
-    // Where the file system can, the copy takes no space of its own until it is changed.
-    fs::copy(file, destination).map(drop)
+    if rule != CopyRule::KeepReserve {
+        // Where the file system can, the copy takes no space of its own until it is changed.
+        return fs::copy(file, destination).map(|_| false);
+    }
+
+    // The file is read-only if it was linked before.
+    let mode = metadata.permissions().mode() & 0o777;
+    let mut copy = File::options().write(true).create_new(true).mode(mode | 0o200).open(destination)?;
+    let mut original = File::open(file)?;
+    if ioctl_ficlone(&copy, &original).is_ok() {
+        return Ok(false);
+    }
+    if allocate_beyond_reserve(&copy, destination, metadata.len())? {
+        return io::copy(&mut original, &mut copy).map(|_| false);
+    }
+
+    fs::remove_file(destination)?;
+    original.set_permissions(Permissions::from_mode(mode & !0o222))?;
+    let file = file.canonicalize()?;
+    fs::hard_link(&file, destination).or_else(|_| symlink(&file, destination)).map(|()| true)
+}
+
+/// Returns false if the disk has too little space for the `copy` at `path`.
+fn allocate_beyond_reserve(copy: &File, path: &Path, bytes: u64) -> io::Result<bool> {
+    let margin = if bytes > COPIED_BYTES_MAX { starling_disk::reserve_of(path) } else { 0 };
+    let _allocation = ALLOCATION.lock();
+    let fits = bytes.saturating_add(margin) <= starling_disk::spare_bytes(path)?;
+    Ok(fits && starling_disk::allocate(copy, bytes).is_ok())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::fs::File;
-
     use super::*;
 
     #[test]
@@ -183,7 +235,7 @@ mod tests {
         fs::write(pushed.path().join("data/counts.db"), "0").unwrap();
         fs::write(pushed.path().join("__pycache__/model.pyc"), "").unwrap();
         File::create(pushed.path().join("weights")).unwrap().set_len(COPIED_BYTES_MAX + 1).unwrap();
-        let folder = RunFolder::make(pushed.path(), false, false).unwrap();
+        let folder = RunFolder::make(pushed.path(), CopyRule::All, false).unwrap();
         let model = folder.path().join("model");
         for name in ["data/counts.db", "weights"] {
             let before = fs::read(pushed.path().join(name)).unwrap();
@@ -195,10 +247,24 @@ mod tests {
         let destination = folder.path().to_owned();
         drop(folder);
         assert!(!destination.exists());
-        let linked = RunFolder::make(pushed.path(), true, false).unwrap();
+        let linked = RunFolder::make(pushed.path(), CopyRule::LinkLarge, false).unwrap();
         assert!(linked.path().join("model/weights").is_symlink());
         assert!(!linked.path().join("model/data/counts.db").is_symlink());
         drop(linked);
         assert!(pushed.path().join("weights").exists());
+    }
+
+    #[test]
+    fn the_copy_of_a_file_that_was_linked_before_is_writable() {
+        let stored = tempfile::tempdir().unwrap();
+        let file = stored.path().join("tool");
+        fs::write(&file, "0").unwrap();
+        fs::set_permissions(&file, Permissions::from_mode(0o500)).unwrap();
+        let folder = RunFolder::make(stored.path(), CopyRule::KeepReserve, true).unwrap();
+        let copy = folder.model().join("tool");
+        assert_eq!(copy.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+        assert_eq!(fs::read(&copy).unwrap(), b"0");
+        fs::write(&copy, "1").unwrap();
+        assert_eq!(fs::read(&file).unwrap(), b"0");
     }
 }

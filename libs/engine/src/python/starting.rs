@@ -15,7 +15,7 @@ use starling_reason::Reason;
 use super::command::{ExportInstructions, command};
 use super::description::{DescribedPlan, Description};
 use super::model_log::ExceptionLog;
-use super::run_folder::RunFolder;
+use super::run_folder::{CopyRule, RunFolder};
 use super::shared_memory::SharedMemory;
 use super::wire::{self, Reply, RunExtras};
 use super::{ModelProcess, PythonSession, sample_file};
@@ -86,7 +86,14 @@ impl StartingProcess {
 
         let form = PythonModelFormat::new(path).map_err(|error| error.to_string())?;
         let form = form.ok_or_else(|| "it is no longer a Python model".to_owned())?;
-        let folder = RunFolder::make(path, runtime.has_external_data(), runtime.registered().is_some())?;
+        let rule = if settings.is_node {
+            CopyRule::KeepReserve
+        } else if runtime.has_external_data() {
+            CopyRule::LinkLarge
+        } else {
+            CopyRule::All
+        };
+        let folder = RunFolder::make(path, rule, runtime.registered().is_some())?;
         folder.describe_version(path, runtime, settings)?;
         if form != PythonModelFormat::Code {
             sample_file::convert(&folder)?;

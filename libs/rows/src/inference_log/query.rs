@@ -398,16 +398,9 @@ fn in_several_types(
     Ok(Arc::new(JoinedTables { schema, tables }))
 }
 
-/// Bytes that a query may use on the disk with this folder.
+/// Bytes that a query may use on the disk with this folder: half of the space beyond the reserve.
 fn spare_bytes(folder: &Path) -> Result<u64, RowsError> {
-    let disk = rustix::fs::statvfs(folder).map_err(std::io::Error::from)?;
-    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-    Ok(half_of_spare(bytes(disk.f_blocks), bytes(disk.f_bavail)))
-}
-
-/// Half of the free space, after a twentieth of the disk (at most 1 GiB) is reserved for the log of a node.
-fn half_of_spare(disk_bytes: u64, free_bytes: u64) -> u64 {
-    free_bytes.saturating_sub((disk_bytes / 20).min(1 << 30)) / 2
+    Ok(starling_disk::spare_bytes(folder)? / 2)
 }
 
 fn quoted(name: &str) -> String {
@@ -625,13 +618,5 @@ mod tests {
             let models = models_of_label_joins(&format!("SELECT 1 FROM {from}"), LABELS, &recordings);
             assert_eq!(models.map(|models| models.join(" ")).as_deref(), expected, "{from}");
         }
-    }
-
-    #[test]
-    fn a_question_leaves_the_log_its_part_of_the_disk() {
-        const GIBIBYTE: u64 = 1 << 30;
-        assert_eq!(half_of_spare(1_000 * GIBIBYTE, 101 * GIBIBYTE), 50 * GIBIBYTE);
-        assert_eq!(half_of_spare(20 * GIBIBYTE, 5 * GIBIBYTE), 2 * GIBIBYTE);
-        assert_eq!(half_of_spare(20 * GIBIBYTE, GIBIBYTE / 2), 0);
     }
 }

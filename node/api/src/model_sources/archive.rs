@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use flate2::bufread::MultiGzDecoder;
 use starling_connectors::sources::SourceError;
+use starling_disk::check_space;
 use starling_engine::bundle;
-use starling_raft::artifacts::check_space;
 
 /// The free space is checked again after this many bytes, because an archive does not declare its unpacked
 /// size.

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use starling_disk::{DiskFull, check_space, reserve_of};
 use starling_domain::NodeId;
-use starling_raft::artifacts::{DiskFull, check_space, reserve_of};
 use starling_raft::test_speedup::shortened;
 
 use super::{CopyReport, STAMP, STANDING};

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use futures::TryStreamExt;
+use starling_disk::DiskFull;
 use starling_domain::NodeId;
 use starling_proto::peer::peer_record_client::PeerRecordClient;
 use starling_proto::peer::record_files_response::File;
 use starling_proto::peer::{FetchRecordFileRequest, RecordFilesRequest, RecordFilesResponse};
-use starling_raft::artifacts::DiskFull;
 use starling_raft::file_transfer;
 use starling_raft::peers::{PeerChannel, Peers};
 use starling_resources::peer_health::while_healthy;

@@ -54,15 +54,22 @@ pub fn check_space(folder: &Path, bytes: u64) -> io::Result<Result<(), DiskFull>
     Ok(Err(DiskFull { folder: folder.to_owned(), free_bytes, needed_bytes, kept_free_bytes }))
 }
 
+/// The free space beyond the reserve, on the disk with this folder.
+pub fn spare_bytes(folder: &Path) -> io::Result<u64> {
+    let disk = statvfs(folder)?;
+    let reserve = kept_free_bytes(disk.f_blocks.saturating_mul(disk.f_frsize));
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(reserve))
+}
+
 /// Whether the disk may be too full to open the log.
-pub(super) fn is_too_full_to_start(folder: &Path) -> io::Result<bool> {
+pub fn is_too_full_to_start(folder: &Path) -> io::Result<bool> {
     let disk = statvfs(folder)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize) < NEEDED_TO_START_BYTES)
 }
 
 /// Reserves blocks of the disk for a file, so that no other file gets them. If the file system cannot do
 /// that, blocks are taken as they are written.
-pub(super) fn allocate(file: &File, bytes: u64) -> io::Result<()> {
+pub fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     if bytes == 0 {
         return Ok(());
     }
