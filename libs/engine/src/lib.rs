@@ -46,6 +46,7 @@ pub use chain::CHAIN_NOTE;
 pub use error::{InferError, LoadError};
 pub use notes::Notes;
 pub use python::EQUALS_TRAINING;
+pub use python::breakage::{Evidence, is_memory_kill};
 pub use python::model_env::ModelEnv;
 pub use python::model_log::ExceptionLog;
 pub use python::sample_file::{SAMPLE_TABLES, SampleReader, prediction_tables, set_sample_reader};

@@ -1,6 +1,7 @@
 """Python models on bad days of theirs and of their machine: killed processes and nodes, full disks, no network."""
 
 import fcntl
+import itertools
 import json
 import os
 import signal
@@ -8,8 +9,10 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 import unittest
 import zipfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
@@ -50,6 +53,35 @@ assert not os.path.exists({outage!r})
 sample = [1.0]
 def predict(numbers):
     return [2 * number for number in numbers]
+"""
+# Answers with its process id, and notes each row. Negative numbers break it, or are bad rows.
+BREAKS = """
+import os, socket, sqlite3
+assert not os.path.exists({outage!r})
+health_probes = {probes}
+connection, peer = socket.socketpair()
+database = sqlite3.connect(":memory:")
+kept = []
+sample = [0.5]
+def predict(numbers):
+    with open({rows!r}, "a") as rows:
+        print(*numbers, file=rows)
+    if numbers[0] == -1:
+        peer.close()
+    if numbers[0] == -2:
+        database.close()
+    if numbers[0] == -3:
+        kept.append(bytes(300 << 20))
+    if numbers[0] == -4:
+        bytes(1 << 30)
+    if numbers[0] < -4:
+        raise (TypeError if numbers[0] % 2 else ValueError)("a bad row")
+    if kept:
+        bytes(300 << 20)
+    connection.sendall(b"?")
+    peer.recv(1)
+    database.execute("SELECT 1")
+    return [float(os.getpid()) for _ in numbers]
 """
 WITH_PACKAGE = "import {package}\nsample = [1.0]\ndef predict(numbers): return [{package}.FACTOR * x for x in numbers]\n"
 
@@ -242,6 +274,74 @@ class BadDays(unittest.TestCase):
         self.assert_twice("triple", 3)
         kept = [file.name for file in paths_under(node.data / "python/byte-code") if file.match("triple/*")]
         self.assertEqual(len(kept), 1, kept)
+
+
+@pytest.mark.long
+class BrokenProcesses(unittest.TestCase):
+    def serve(self, name, *flags, probes=False):
+        """Returns the id of a process."""
+        self.name, self.numbers = name, itertools.count(1)
+        self.outage, self.rows = folder / f"{name}.outage", folder / f"{name}.rows"
+        code = BREAKS.format(outage=str(self.outage), rows=str(self.rows), probes=probes)
+        node.serve(name, "v1", written(name, code), *flags)
+        self.addCleanup(node.run, "model", "delete", name)
+        return eventually("it answers", self.process)
+
+    def process(self):
+        """Sends a row that no process has seen. Returns None if it fails."""
+        status, answer = ask(self.name, next(self.numbers))
+        return int(answer["outputs"][0]["data"][0]) if status == 200 else None
+
+    def is_logged(self, text):
+        return any(self.name in line and text in line for line in node.log().splitlines())
+
+    def test_a_closed_socket_heals_without_probes_once_the_outage_ends(self):
+        first = self.serve("socket")
+        self.outage.touch()
+        self.assertEqual(ask("socket", -1)[0], 500)
+
+        def has_tried():
+            self.assertEqual(ask("socket", next(self.numbers))[0], 500)
+            return self.is_logged("did not load")
+
+        eventually("a new process fails to load", has_tried)
+        self.assertTrue(living(first) and self.is_logged("it has lost a connection"))
+        self.outage.unlink()
+        self.assertNotEqual(eventually("it heals", self.process), first)
+        eventually("the old process has ended", lambda: not living(first))
+
+    def test_a_closed_database_heals_with_probes_in_one_of_two_instances(self):
+        self.serve("sqlite", "--instances", "2", probes=True)
+        self.assertEqual(ask("sqlite", -2)[0], 500)
+
+        def is_replaced():
+            with ThreadPoolExecutor(4) as callers:
+                processes = list(callers.map(lambda _: self.process(), range(16)))
+            return all(processes) and self.is_logged("was replaced")
+
+        eventually("it is replaced", is_replaced)
+        self.assertEqual(node.metric('starling_inference_instance_restarts_total{model="sqlite",version="1"}'), 1)
+
+    def test_a_process_that_has_leaked_is_replaced(self):
+        first = self.serve("leaky", "--max-memory", "512MiB")
+        self.assertEqual(ask("leaky", -3)[0], 500)
+        self.assertNotEqual(eventually("it heals", self.process), first)
+        self.assertTrue(self.is_logged("it has leaked"))
+
+    def test_bad_rows_restart_no_process_and_cause_no_other_call(self):
+        first = self.serve("rows", "--max-memory", "512MiB")
+        self.rows.write_text("")
+        sent, started = [], time.monotonic()
+
+        def has_sent_enough():
+            for number in [-4, *(-4 - next(self.numbers) for _ in range(9))]:
+                self.assertNotEqual(ask("rows", number)[0], 200)
+                sent.append(number)
+            return len(sent) >= 300 and time.monotonic() > started + 10
+
+        eventually("bad rows have come for ten seconds", has_sent_enough)
+        self.assertEqual(list(map(float, self.rows.read_text().split())), sent)
+        self.assertEqual(self.process(), first)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, mpsc};
+use std::time::Instant;
 use std::{io, thread};
 
 use parking_lot::Mutex;
@@ -13,6 +14,7 @@ use starling_engine::runtime::panic_text;
 use starling_engine::sessions::session::ModelSession;
 
 use super::instance::{InstanceExit, InstanceLifecycle, InstanceMessage};
+use super::replacement::{Replacement, Step};
 use super::served_version::ServedVersion;
 use super::warm_up::warm_up_another;
 use super::worker::{BatchWorker, StopReason};
@@ -45,6 +47,8 @@ pub(super) struct InstanceThread {
     session: Mutex<Option<OpenSession>>,
     /// Number of threads of this instance. It is briefly two if the next thread starts before the last one has ended.
     threads: AtomicUsize,
+    /// Is locked under the queue's lock, so do not call the queue while holding it.
+    replacement: Mutex<Replacement<Box<ModelSession>>>,
 }
 
 impl InstanceThread {
@@ -58,7 +62,16 @@ impl InstanceThread {
         let slot = RunSlot::new()?;
         let threads = AtomicUsize::new(0);
         version.live_workers.fetch_add(1, Relaxed);
-        let instance = Arc::new(Self { version, lifecycle, slot, actor, session: Mutex::default(), threads });
+        let replacement = Mutex::new(Replacement::new());
+        let instance = Arc::new(Self {
+            version,
+            lifecycle,
+            slot,
+            actor,
+            session: Mutex::default(),
+            threads,
+            replacement,
+        });
         let is_parked = session.is_some_and(|session| instance.park(instance.adopt(session)));
         if !is_parked {
             Arc::clone(&instance).wake();
@@ -93,14 +106,22 @@ impl InstanceThread {
     fn run(self: &Arc<Self>) -> Option<InstanceExit> {
         loop {
             let kept = self.session.lock().take();
-            let mut open = match kept.map_or_else(|| self.open(), Ok) {
+            let mut open = match kept.map_or_else(|| self.open().map(|session| self.adopt(session)), Ok) {
                 Ok(open) => open,
                 Err(reason) => return Some(InstanceExit::Died(reason)),
             };
             let mut worker =
                 BatchWorker { version: &self.version, slot: &self.slot, session: &mut open.session };
-            match catch_unwind(AssertUnwindSafe(|| worker.work())) {
+            let is_replacement_due = |session: &ModelSession| {
+                session.has_process() && self.replacement.lock().is_due(session.breakage(), Instant::now())
+            };
+            match catch_unwind(AssertUnwindSafe(|| worker.work(is_replacement_due))) {
                 Ok(StopReason::Idle) => {}
+                Ok(StopReason::Replacement) => {
+                    let next = self.advance_replacement(open);
+                    *self.session.lock() = next;
+                    continue;
+                }
                 Ok(StopReason::ForGood) => {
                     return Some(open.session.loss().map_or(InstanceExit::Drained, InstanceExit::Died));
                 }
@@ -117,10 +138,61 @@ impl InstanceThread {
         }
     }
 
+    /// Returns the session that serves from now on; `None` if one must be opened.
+    fn advance_replacement(self: &Arc<Self>, old: OpenSession) -> Option<OpenSession> {
+        let model = self.version.model();
+        let version = self.version.plan.key.ordinal.get();
+        let step = self.replacement.lock().next_step(old.session.breakage(), Instant::now());
+        match step {
+            None => Some(old),
+            Some(Step::Load(evidence)) => {
+                tracing::warn!(model, version, %evidence, "a Python process is broken; it serves until a new one has loaded");
+                let instance = Arc::clone(self);
+                let load = move || instance.load_replacement();
+                if let Err(error) = thread::Builder::new().name(format!("load {model}")).spawn(load) {
+                    self.note_failed_replacement(&error.to_string());
+                }
+                Some(old)
+            }
+            Some(Step::Switch(session)) => {
+                tracing::info!(model, version, "a broken Python process was replaced");
+                self.version.metrics.instance_restarts.inc();
+                Some(self.adopt(*session))
+            }
+            Some(Step::Restart(evidence)) => {
+                tracing::warn!(model, version, %evidence, "a Python process is broken; it ends before a new one loads");
+                self.version.metrics.instance_restarts.inc();
+                self.lifecycle.is_working.store(false, Relaxed);
+                None
+            }
+        }
+    }
+
+    /// Blocks until the new process has loaded, or has failed to.
+    fn load_replacement(&self) {
+        match self.open() {
+            Ok(session) => self.replacement.lock().note_loaded(Box::new(session), Instant::now()),
+            Err(error) => self.note_failed_replacement(&error),
+        }
+        self.version.queue.wake_all();
+    }
+
+    fn note_failed_replacement(&self, error: &str) {
+        let version = self.version.plan.key.ordinal.get();
+        tracing::warn!(
+            model = self.version.model(),
+            version,
+            error,
+            "the replacement of a broken Python process did not load"
+        );
+        self.replacement.lock().note_failed_load(error, Instant::now());
+    }
+
     /// Keeps the session for the next thread. Returns false if there is work.
     fn park(self: &Arc<Self>, session: OpenSession) -> bool {
         *self.session.lock() = Some(session);
-        self.version.queue.park(Arc::<Self>::clone(self), || self.slot.is_closed())
+        let has_work = || self.slot.is_closed() || self.replacement.lock().has_result();
+        self.version.queue.park(Arc::<Self>::clone(self), has_work)
     }
 
     fn handle_spawn_failure(self: &Arc<Self>, error: &io::Error) {
@@ -142,7 +214,7 @@ impl InstanceThread {
         let _ = self.actor.cast(InstanceMessage::Ended(ending));
     }
 
-    fn open(&self) -> Result<OpenSession, String> {
+    fn open(&self) -> Result<ModelSession, String> {
         let mut plan = self.version.plan.clone();
         if self.lifecycle.is_extra {
             plan.runtime.processes = plan.runtime.processes.for_extra_instance();
@@ -160,11 +232,12 @@ impl InstanceThread {
             }
             Ok(session)
         }));
-        opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref()))).map(|session| self.adopt(session))
+        opened.unwrap_or_else(|panic| Err(panic_text(panic.as_ref())))
     }
 
     fn adopt(&self, session: ModelSession) -> OpenSession {
         self.lifecycle.is_working.store(true, Relaxed);
+        session.watch_for_breakage();
         // Between runs, nothing else would notice that the model's child process has ended.
         let actor = self.actor.clone();
         session.when_lost(move |reason| drop(actor.cast(InstanceMessage::Ended(InstanceExit::Died(reason)))));

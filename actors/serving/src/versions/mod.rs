@@ -17,6 +17,7 @@ mod local_instances;
 pub mod local_versions;
 pub(super) mod node_response;
 mod opening;
+mod replacement;
 pub mod request_timer;
 mod restore;
 pub(super) mod served_version;

@@ -43,6 +43,8 @@ pub(crate) enum StopReason {
     Idle,
     /// The queue is drained, or the slot is closed.
     ForGood,
+    /// The instance has to take a step in the replacement of its process.
+    Replacement,
 }
 
 pub(crate) enum BatchOutcome {
@@ -64,15 +66,19 @@ struct Group {
 
 impl BatchWorker<'_> {
     /// Runs batches for as long as there are any. Blocks.
-    pub(crate) fn work(&mut self) -> StopReason {
+    pub(crate) fn work(&mut self, is_replacement_due: impl Fn(&ModelSession) -> bool) -> StopReason {
         let queue = &self.version.queue;
         let mut idle_max = IDLE_MAX;
         let mut has_run_requests = false;
         loop {
             let limits = self.version.batch_limits();
-            let jobs = match queue.take_within(limits, idle_max, || self.slot.is_closed()) {
+            let is_stopped = || self.slot.is_closed() || is_replacement_due(self.session);
+            let jobs = match queue.take_within(limits, idle_max, is_stopped) {
                 TakeResult::Batch(jobs) => jobs,
                 TakeResult::Nothing => return StopReason::Idle,
+                TakeResult::End if !self.slot.is_closed() && is_replacement_due(self.session) => {
+                    return StopReason::Replacement;
+                }
                 TakeResult::End => return StopReason::ForGood,
             };
             let started = Instant::now();

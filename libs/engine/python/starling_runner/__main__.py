@@ -76,6 +76,7 @@ def main():
         from .native_calls.offers import make_offers
 
         make_offers(runs, calls)
+    process.note_spare_memory()
     while frame := wire.next_frame():
         wire.send(*runs.answer(frame[1]))
     return 0
@@ -88,6 +89,7 @@ def serve_class(wire: Wire, own_code: imports.OwnCode, read_files: outside_files
     versions.stop_heeding()
     read_files.report(own_code.outside_modules())
     runs.describe()
+    process.note_spare_memory()
     while frame := wire.next_frame():
         wire.send(*runs.answer(frame[1]))
     return 0

@@ -1,10 +1,11 @@
 """Errors of a model in the words that clients and logs get."""
 
+import errno
 import os
 import sys
 import traceback
 
-from . import versions
+from . import process, versions
 from .loaders import hints
 
 CHARACTERS_MAX = 2048
@@ -15,6 +16,9 @@ MODEL = os.path.join(os.path.dirname(RUNNER), "model", "")
 
 # Errors by which `predict` says that the request is wrong, and not the model.
 OF_THE_REQUEST = (ValueError, KeyError, IndexError)
+# Names of the classes by which database drivers and pools of workers report that they are unusable.
+OF_A_RESOURCE = {"InterfaceError", "BrokenExecutor", "OperationalError"}
+CAUSES_MAX = 16
 # The attribute of an error that describes the failed call, for the case that there is no better advice.
 CALL_ADVICE = "starling_advice"
 
@@ -80,6 +84,37 @@ def declined_status(error):
         return int(status) if is_meant else None
     except Exception:
         return None
+
+
+def blame(error):
+    """The party that an error of `predict` points to, as `Blame` in breakage.rs has it; None if that is unknown."""
+    causes = [error]
+    while len(causes) < CAUSES_MAX and (cause := cause_of(causes[-1])) is not None:
+        causes.append(cause)
+    if any(isinstance(one, MemoryError) for one in causes):
+        # The frames of the failed call still hold its variables.
+        for one in causes:
+            traceback.clear_frames(one.__traceback__)
+        if process.has_leaked():
+            return b"leak"
+    names = {kind.__name__ for one in causes for kind in type(one).__mro__}
+    # SQLite also raises it for a wrong statement or a locked file, and wrappers keep the name.
+    if any(type(one).__module__.startswith("sqlite3") for one in causes):
+        names.discard("OperationalError")
+    if names & OF_A_RESOURCE or any(map(is_lost_file, causes)):
+        return b"resource"
+    return b"request" if isinstance(error, OF_THE_REQUEST) else None
+
+
+def cause_of(error):
+    return error.__cause__ if error.__suppress_context__ else error.__context__
+
+
+def is_lost_file(error):
+    """A refused connection shows that the model connects again by itself, so a new process would not help."""
+    if isinstance(error, ConnectionError):
+        return not isinstance(error, ConnectionRefusedError)
+    return isinstance(error, OSError) and error.errno in (errno.EBADF, errno.EMFILE)
 
 
 def is_own_class(kind: type) -> bool:

@@ -70,12 +70,15 @@ class Process:
         return self
 
     def read(self):
+        self.blame = None
         while head := self.frames.read(wire.HEAD.size):
             size, kind = wire.HEAD.unpack(head)
             contents = self.frames.read(size)
             if kind == wire.ANSWER:
                 return contents
-            if kind not in (wire.TRACEBACK, wire.EXTRA_NAMES):
+            if kind == wire.BLAME:
+                self.blame = contents.decode()
+            elif kind not in (wire.TRACEBACK, wire.EXTRA_NAMES):
                 raise Refused(contents)
         raise AssertionError(f"the runner has ended: {self.log.read_text()}")
 

@@ -4,6 +4,7 @@
 //! runs it. Requests and responses are in shared memory, and their locations are sent over a socket. If the process
 //! ends, its instance ends with it, and another one runs the requests again. The process never outlives the node.
 
+pub(crate) mod breakage;
 mod command;
 mod description;
 pub(crate) mod model_env;

@@ -1,9 +1,12 @@
 //! One Python model: its process, and the input data of the next run.
 
+use std::hash::{Hash, Hasher};
 use std::io::{self, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -11,7 +14,9 @@ use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_reason::Reason;
 use starling_tensors::{bytes_elements, element_count};
+use xxhash_rust::xxh3::Xxh3;
 
+use super::breakage::{Blame, Breakage, Evidence, HASHED_BYTES_MAX};
 use super::command::ExportInstructions;
 use super::model_log::ExceptionLog;
 use super::shared_memory::SharedMemory;
@@ -62,6 +67,16 @@ pub(crate) struct PythonSession {
     only_request: Option<String>,
     /// For a class of MLServer, holds the message of the next run.
     pub caller_parts: Option<Arc<CallerParts>>,
+    /// Whether runs count in `breakage`. Those of a load or a job do not.
+    is_watched: AtomicBool,
+    breakage: Breakage,
+    last_call: CallFacts,
+}
+
+#[derive(Default, Clone, Copy)]
+struct CallFacts {
+    input_hash: Option<u64>,
+    blame: Option<Blame>,
 }
 
 /// A plan for a native call. Until the next offer is requested, the process answers runs with that call.
@@ -72,7 +87,7 @@ pub(crate) struct Offer {
 }
 
 /// Contents of an input for the next run, in consecutive chunks.
-#[derive(Default)]
+#[derive(Default, Hash)]
 struct Input {
     shape: Vec<i64>,
     chunks: Vec<Bytes>,
@@ -115,7 +130,7 @@ impl PythonSession {
             return Err("its sample is empty".to_owned());
         }
 
-        Ok(Self {
+        let mut session = Self {
             inputs: inputs.iter().map(|_| Input::default()).collect(),
             output_kinds: vec![OutputKind::Tensor; outputs.len()],
             extras: RunExtras::default(),
@@ -132,7 +147,16 @@ impl PythonSession {
             socket,
             memory,
             sample,
-        })
+            is_watched: AtomicBool::new(false),
+            breakage: Breakage::default(),
+            last_call: CallFacts::default(),
+        };
+        if !session.sample.is_empty() {
+            let sample = Arc::new(session.sample());
+            session.fill(&[sample]);
+            session.breakage.sample_hash = session.input_hash();
+        }
+        Ok(session)
     }
 
     /// Sends the verdict on the last offer, and waits for the next one; `None` if there are no more. Blocking.
@@ -214,6 +238,14 @@ impl PythonSession {
     /// Reason why the process has ended; `None` while it lives.
     pub(crate) fn loss(&self) -> Option<String> {
         self.process.ending().or_else(|| self.has_lost_gpu.then(|| CONTEXT_LOST.to_owned()))
+    }
+
+    pub(crate) fn watch_for_breakage(&self) {
+        self.is_watched.store(true, Relaxed);
+    }
+
+    pub(crate) fn breakage(&self) -> Option<Evidence> {
+        self.breakage.verdict()
     }
 
     /// Memory that the process and the plans of its native calls take.
@@ -306,7 +338,9 @@ impl PythonSession {
             return Err(RunError::Failed(CONTEXT_LOST.into()));
         }
         let mut traceback = None;
-        self.call(stop, &mut traceback).map_err(|error| {
+        let outcome = self.call(stop, &mut traceback);
+        let facts = self.last_call;
+        let outcome = outcome.map_err(|error| {
             let names_cuda = |text: &str| CUDA_ERROR_KEYWORDS.iter().any(|word| text.contains(word));
             let may_have_lost_gpu = self.sees_gpu
                 && !self.sample.is_empty()
@@ -317,6 +351,45 @@ impl PythonSession {
                 self.has_lost_gpu = self.try_rows(&Arc::new(self.sample()), stop).is_err();
             }
             error
+        });
+        if self.is_watched.load(Relaxed) {
+            match &outcome {
+                Ok(_) => self.breakage.note_success(facts.input_hash),
+                Err(RunError::Invalid(_) | RunError::Failed(_)) => self.examine_failure(facts, stop),
+                Err(_) => {}
+            }
+        }
+        outcome
+    }
+
+    /// Looks for evidence that the process is at fault. That may take a run of the sample.
+    fn examine_failure(&mut self, facts: CallFacts, stop: &RunStop) {
+        if stop.has_ended() || self.loss().is_some() {
+            return;
+        }
+        let now = Instant::now();
+        if let Some(evidence) = self.breakage.evidence(facts.input_hash, facts.blame) {
+            self.breakage.note_failure(evidence, now);
+        } else if !self.description.refuses_probes && self.breakage.claim_sample_run(now) {
+            match self.try_rows(&Arc::new(self.sample()), stop) {
+                Ok(_) => self.breakage.note_success(None),
+                Err(RunError::Invalid(_) | RunError::Failed(_)) => {
+                    let evidence = self.breakage.evidence(None, self.last_call.blame);
+                    self.breakage.note_failure(evidence.unwrap_or(Evidence::SampleFails), now);
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Covers the inputs and the parameters of the next run; `None` if the inputs are too large.
+    fn input_hash(&self) -> Option<u64> {
+        let bytes: usize = self.inputs.iter().flat_map(|input| &input.chunks).map(Bytes::len).sum();
+        (bytes <= HASHED_BYTES_MAX).then(|| {
+            let mut hasher = Xxh3::new();
+            self.inputs.hash(&mut hasher);
+            self.extras.hash(&mut hasher);
+            hasher.finish()
         })
     }
 
@@ -334,6 +407,9 @@ impl PythonSession {
             self.extras = RunExtras::for_message(message);
         }
 
+        let input_hash = if self.is_watched.load(Relaxed) { self.input_hash() } else { None };
+        self.last_call = CallFacts { input_hash, blame: None };
+
         let inputs = self.inputs.iter().map(|input| (&input.chunks[..], &input.shape[..]));
         let input_locations = self.memory.write(inputs).map_err(transfer_error)?;
         let started = Instant::now();
@@ -346,6 +422,7 @@ impl PythonSession {
                     Reply::Answer(contents) => return Ok(Ok(contents)),
                     Reply::Error(error) => return Ok(Err(error)),
                     Reply::Traceback(text) => *traceback = Some(text),
+                    Reply::Blame(blame) => self.last_call.blame = Some(blame),
                     Reply::ExtraNames(names) => extra_names = names,
                     Reply::Call(frame) => {
                         let output = self.native_calls.answer(frame, stop).ok_or_else(wire::corrupt_frame)?;

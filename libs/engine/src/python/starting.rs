@@ -169,7 +169,7 @@ impl StartingProcess {
         match wire::read_reply(&mut self.socket) {
             Ok(Reply::Answer(contents)) => Ok(contents),
             Ok(Reply::Error(error)) => Err(error.into_reason().into()),
-            Ok(Reply::Traceback(_) | Reply::ExtraNames(_) | Reply::Call(_)) => {
+            Ok(Reply::Traceback(_) | Reply::Blame(_) | Reply::ExtraNames(_) | Reply::Call(_)) => {
                 Err("its process has sent a corrupt message".into())
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {

@@ -8,6 +8,7 @@ use bytes::{Buf, Bytes};
 use serde::Serialize;
 use starling_reason::Reason;
 
+use super::breakage::{Blame, Evidence};
 use crate::error::DeclinedStatus;
 use crate::remote::{BodyForm, RawBody};
 use crate::runs::run_error::RunError;
@@ -28,6 +29,7 @@ const TRACEBACK: u32 = 8;
 const EXTRA_NAMES: u32 = 9;
 const OFFER: u32 = 10;
 const CALL: u32 = 11;
+const BLAME: u32 = 12;
 /// Largest frame that a process may send. Tensors are in the shared memory.
 const FRAME_BYTES_MAX: u32 = 64 << 20;
 
@@ -45,6 +47,8 @@ pub(super) enum Reply {
     Error(RunError),
     /// Is sent before the error that it belongs to.
     Traceback(String),
+    /// Is also sent before its error, if the exception points to the request or to the process.
+    Blame(Blame),
     /// The names of output fields that the model did not return for its sample. The next response ends with them.
     ExtraNames(Vec<String>),
     /// The process waits for the output of a native call.
@@ -74,7 +78,7 @@ impl CallFrame {
 }
 
 /// Follows the tensors of a run as JSON, unless it is empty.
-#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Default, PartialEq, Eq, Hash, Serialize)]
 pub(super) struct RunExtras {
     /// Indexes of the optional inputs that are left out.
     pub absent: Vec<usize>,
@@ -93,7 +97,7 @@ pub(super) struct RunExtras {
     message: Option<MessageDetails>,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, PartialEq, Eq, Hash, Serialize)]
 struct MessageDetails {
     is_grpc: bool,
     headers: BTreeMap<String, String>,
@@ -179,6 +183,12 @@ pub(super) fn read_reply(socket: &mut impl Read) -> io::Result<Reply> {
         DECLINED_400 => Reply::Error(RunError::Declined(DeclinedStatus::BadRequest, reason(&contents))),
         DECLINED_422 => Reply::Error(RunError::Declined(DeclinedStatus::Unprocessable, reason(&contents))),
         TRACEBACK => Reply::Traceback(String::from_utf8_lossy(&contents).into_owned()),
+        BLAME => Reply::Blame(match contents.as_slice() {
+            b"request" => Blame::Request,
+            b"resource" => Blame::Process(Evidence::ResourceGone),
+            b"leak" => Blame::Process(Evidence::Leak),
+            _ => return Err(corrupt_frame()),
+        }),
         EXTRA_NAMES => Reply::ExtraNames(serde_json::from_slice(&contents)?),
         CALL => Reply::Call(CallFrame::read(contents.into()).ok_or_else(corrupt_frame)?),
         _ => Reply::Error(RunError::Failed(reason(&contents))),

@@ -10,7 +10,7 @@ from .. import errors, event_loop, versions
 from ..errors import NotServable, WrongInput
 from ..loaded import Version
 from ..serving.runs import TRACEBACK_CHARACTERS_MAX
-from ..serving.wire import ANSWER, DECLINED, FAILED, TRACEBACK, WRONG_INPUT, Wire, form_of_run
+from ..serving.wire import ANSWER, BLAME, DECLINED, FAILED, TRACEBACK, WRONG_INPUT, Wire, form_of_run
 
 ONE_MESSAGE = form_of_run([1])
 NOT_A_REQUEST = "the body is not an inference request"
@@ -72,6 +72,8 @@ class ClassRuns:
         except BaseException as error:  # noqa: BLE001 - any error of the class is the reply to its request
             if isinstance(error, MLServerError) and error.status_code in DECLINED:
                 return DECLINED[error.status_code], errors.declined_reply(error)
+            if blame := errors.blame(error):
+                self.wire.send(BLAME, blame)
             traceback = errors.traceback_of(error)[-TRACEBACK_CHARACTERS_MAX:]
             self.wire.send(TRACEBACK, traceback.encode(errors="backslashreplace"))
             return FAILED, errors.reply(error)

@@ -11,7 +11,7 @@ from . import answers, json_outputs, output_types, row_order
 from ..errors import NotServable, WrongInput
 from .forms import form_of
 from .signature import fits, specify
-from .wire import ANSWER, DECLINED, EXTRA_NAMES, FAILED, MISSING_TEXT, REFUSED, TRACEBACK, WRONG_INPUT, form_of_run
+from .wire import ANSWER, BLAME, DECLINED, EXTRA_NAMES, FAILED, MISSING_TEXT, REFUSED, TRACEBACK, WRONG_INPUT, form_of_run
 
 # More rows of a sample show nothing new.
 SAMPLE_ROWS_MAX = 64
@@ -225,6 +225,8 @@ class Runs:
         except BaseException as error:
             if status := errors.declined_status(error):
                 return DECLINED[status], errors.declined_reply(error)
+            if blame := errors.blame(error):
+                self.wire.send(BLAME, blame)
             traceback = errors.traceback_of(error)[-TRACEBACK_CHARACTERS_MAX:]
             self.wire.send(TRACEBACK, traceback.encode(errors="backslashreplace"))
             return REFUSED if isinstance(error, errors.OF_THE_REQUEST) else FAILED, errors.reply(error)

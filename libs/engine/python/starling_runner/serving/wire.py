@@ -26,6 +26,8 @@ DECLINED = {400: 6, 422: 7}
 # These go before the reply that they belong to: the text of a traceback, and the names of extra outputs as JSON.
 TRACEBACK, EXTRA_NAMES = 8, 9
 OFFER, CALL = 10, 11
+# Also goes before its reply, with the result of `errors.blame`.
+BLAME = 12
 # As in libs/engine/src/python/wire.rs.
 FRAME_BYTES_MAX = 64 << 20
 # As in libs/tensors/src/missing.rs.

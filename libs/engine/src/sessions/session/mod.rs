@@ -24,6 +24,7 @@ use crate::onnx::output_kind::OutputKind;
 use crate::outputs::output_classes::{self, OwnOutput};
 use crate::outputs::output_map::OutputMap;
 use crate::python::PythonSession;
+use crate::python::breakage::Evidence;
 use crate::remote::{CallMetadata, RemoteLink, RemoteResponse, RemoteSession};
 use crate::runs::run_error::RunError;
 use crate::runs::run_stop::RunStop;
@@ -503,6 +504,19 @@ impl ModelSession {
     /// Whether the last run has destroyed the CUDA context of a Python model. That is a [`Self::loss`] too.
     pub fn has_lost_gpu(&self) -> bool {
         self.process().is_some_and(|session| session.has_lost_gpu)
+    }
+
+    /// Makes further runs count toward [`Self::breakage`]. A failed run may then be followed by one of the sample, if
+    /// the model takes probes.
+    pub fn watch_for_breakage(&self) {
+        if let Some(session) = self.process() {
+            session.watch_for_breakage();
+        }
+    }
+
+    /// Set while the process of a Python model keeps failing for a reason other than its rows.
+    pub fn breakage(&self) -> Option<Evidence> {
+        self.process()?.breakage()
     }
 
     pub fn has_process(&self) -> bool {
