@@ -33,7 +33,7 @@ class Handler(BaseHTTPRequestHandler):
 
 class IdentityProvider:
     def __init__(self, handler=Handler):
-        self.key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+        self.use_key("one")
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
         self.server.provider = self
         self.issuer = f"http://127.0.0.1:{self.server.server_port}"
@@ -41,19 +41,25 @@ class IdentityProvider:
         self.flags = ("--jwt-issuer", self.issuer, "--jwt-audience", AUDIENCE)
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
+    def use_key(self, name):
+        """Replaces its key with a new one."""
+        self.key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+        self.key_id = name
+
     def documents(self):
         """What it publishes, by path."""
         numbers = self.key.public_key().public_numbers()
         n, e = (base64url(number.to_bytes((number.bit_length() + 7) // 8)) for number in (numbers.n, numbers.e))
         return {
             "/.well-known/openid-configuration": {"issuer": self.issuer, "jwks_uri": f"{self.issuer}/keys"},
-            "/keys": {"keys": [{"kty": "RSA", "kid": "one", "use": "sig", "alg": "RS256", "n": n, "e": e}]},
+            "/keys": {"keys": [{"kty": "RSA", "kid": self.key_id, "use": "sig", "alg": "RS256", "n": n, "e": e}]},
         }
 
     def token(self, *names, seconds=3600, **claims):
         expires = int(time.time()) + seconds
         claims = {"iss": self.issuer, "aud": AUDIENCE, "sub": "user-1", "exp": expires, "groups": names, **claims}
-        text = ".".join(base64url(json.dumps(part).encode()) for part in ({"alg": "RS256", "kid": "one"}, claims))
+        header = {"alg": "RS256", "kid": self.key_id}
+        text = ".".join(base64url(json.dumps(part).encode()) for part in (header, claims))
         return f"{text}.{base64url(self.key.sign(text.encode(), padding.PKCS1v15(), hashes.SHA256()))}"
 
     def stop(self):

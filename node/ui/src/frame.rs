@@ -189,7 +189,7 @@ pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Resp
     // such a name at this node, so the request gets no local privileges, but its user can sign in.
     let may_be_proxied = refusal == AuthError::OtherSite && request.method().is_safe();
     // A sign-in proxy sends the same JWT again, so its user needs the reason instead of the sign-in page.
-    let is_refused_jwt = matches!(refusal, AuthError::JwtRefused(_));
+    let is_refused_jwt = matches!(refusal, AuthError::JwtRefused(_) | AuthError::UnknownKey);
     if refusal.is_unknown() && !is_refused_jwt || may_be_proxied {
         // A redirect cannot repeat a form submission, so in that case there is no address to return to.
         let back = if request.method().is_safe() { encoded(&view.here) } else { String::new() };
@@ -198,11 +198,18 @@ pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Resp
     }
     let status = match refusal {
         AuthError::TooFast { .. } => StatusCode::TOO_MANY_REQUESTS,
-        AuthError::JwtRefused(_) => StatusCode::UNAUTHORIZED,
+        AuthError::JwtRefused(_) | AuthError::UnknownKey => StatusCode::UNAUTHORIZED,
+        AuthError::KeysUnavailable { .. } => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::FORBIDDEN,
     };
     let page = layout::problem(&view, status, &refusal.to_string(), false);
-    with_security_headers((status, page).into_response())
+    with_security_headers((status, retry_header(refusal), page).into_response())
+}
+
+/// The header `Retry-After`, if the refusal is temporary.
+pub(crate) fn retry_header(refusal: AuthError) -> Option<[(http::HeaderName, String); 1]> {
+    let AuthError::KeysUnavailable { retry_after } = refusal else { return None };
+    Some([(header::RETRY_AFTER, retry_after.as_secs().to_string())])
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
 """Doors with locks: every method and path for every role, tokens with limits, and official clients under TLS."""
 
 import base64
+import http.client
 import json
 import os
 import queue
+import resource
 import socket
 import ssl
 import subprocess
@@ -20,6 +22,7 @@ from pathlib import Path
 
 import grpc
 import numpy as np
+import pytest
 import tritonclient.grpc
 import tritonclient.http
 from cryptography import x509
@@ -27,6 +30,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+import identity_provider
 from locked import ADDRESS, ROLES, LockedNode
 from node import BINARY, HANG_SECONDS, MODELS, Node, eventually
 from test_dashboard import PROMETHEUS
@@ -383,6 +387,7 @@ class IdentityProvider(unittest.TestCase):
     def token(self, key=None, header=None, **changed):
         now = int(time.time())
         claims = {"iss": self.issuer, "aud": "starling", "sub": "ada", "exp": now + 600, "groups": ["all", "ml"], **changed}
+        claims = {name: value for name, value in claims.items() if value is not None}
         header = {"alg": "RS256", "kid": "one", **(header or {})}
         text = ".".join(base64url(json.dumps(part).encode()) for part in (header, claims))
         signature = b"" if header["alg"] == "none" else (key or self.key).sign(text.encode(), padding.PKCS1v15(), hashes.SHA256())
@@ -431,6 +436,8 @@ class IdentityProvider(unittest.TestCase):
             "it is not a signed JWT": self.token(header={"alg": "none"}),
             "another algorithm": self.token(header={"alg": "PS256"}),
             "none of its groups has a role here": self.token(groups=["sales"]),
+            "it has no claim with the name": self.token(groups=None),
+            "too many groups for a token": self.token(groups=None, _claim_names={"groups": "src1"}),
         }.items():
             status, body = self.asked(token)
             self.assertEqual((status, said in body), (401, True), f"{said}: {body}")
@@ -438,7 +445,7 @@ class IdentityProvider(unittest.TestCase):
         old, new = self.token(), {"key": self.other, "header": {"kid": "two"}}
         self.assertEqual(self.asked(old)[0], 200)
         type(self).published = ("two", self.other)
-        eventually("the new key is there", lambda: self.asked(self.token(**new))[0] == 200)
+        self.assertEqual(self.asked(self.token(**new))[0], 200)
         status, body = self.asked(old)
         self.assertEqual((status, "its key is not one that the issuer publishes" in body), (401, True), body)
         # What was fetched stays while nobody answers there.
@@ -448,7 +455,79 @@ class IdentityProvider(unittest.TestCase):
         late = Node(*self.flags)
         self.addCleanup(late.stop)
         status, body = self.asked(old, node=late)
-        self.assertEqual((status, "this node has no keys of the issuer yet" in body), (401, True), body)
+        self.assertEqual((status, "cannot fetch the keys" in body), (503, True), body)
+
+
+class SlowProvider(identity_provider.Handler):
+    def do_GET(self):
+        self.server.provider.fetches.append(self.path)
+        self.server.provider.may_answer.wait(HANG_SECONDS)
+        super().do_GET()
+
+
+class KeyRotation(unittest.TestCase):
+    def setUp(self):
+        self.provider = identity_provider.IdentityProvider(SlowProvider)
+        self.provider.fetches, self.provider.may_answer = [], threading.Event()
+        self.provider.may_answer.set()
+        self.addCleanup(self.provider.stop)
+        self.addCleanup(self.provider.may_answer.set)
+        self.node = Node(*self.provider.flags, "--jwt-roles", "ml=viewer")
+        self.addCleanup(self.node.stop)
+        self.assertEqual(self.answer(self.send(self.provider.token("ml")))[0], 200)
+
+    def send(self, token, path="/v2/models"):
+        connection = http.client.HTTPConnection(self.node.rest, timeout=HANG_SECONDS)
+        self.addCleanup(connection.close)
+        if path == "/ui/sign-in":
+            connection.request("POST", path, f"token={token}", {"content-type": "application/x-www-form-urlencoded", "sec-fetch-site": "same-origin", "origin": f"http://{self.node.rest}"})
+        else:
+            connection.request("GET", path, headers={"authorization": f"Bearer {token}"})
+        return connection
+
+    def answer(self, connection):
+        response = connection.getresponse()
+        return response.status, response.headers["retry-after"], response.read().decode()
+
+    def over_grpc(self, token):
+        with grpc.insecure_channel(self.node.grpc) as channel:
+            call = channel.unary_unary(f"/{INFERENCE}/ServerMetadata")
+            return call.future(b"", metadata=[("authorization", f"Bearer {token}")], timeout=HANG_SECONDS).code()
+
+    def test_the_first_token_of_a_new_key_is_accepted(self):
+        for path, status in (("/v2/models", 200), ("/ui/", 200), ("/ui/sign-in", 303)):
+            self.provider.use_key(path)
+            self.assertEqual(self.answer(self.send(self.provider.token("ml"), path))[0], status, path)
+        self.provider.use_key("grpc")
+        self.assertEqual(self.over_grpc(self.provider.token("ml")), grpc.StatusCode.OK)
+
+    @pytest.mark.long
+    def test_a_new_key_gets_503_while_the_provider_is_down(self):
+        self.provider.stop()
+        self.provider.use_key("two")
+        token = self.provider.token("ml")
+        for connection in [self.send(token, path) for path in ("/v2/models", "/ui/", "/ui/sign-in")]:
+            self.assertEqual(self.answer(connection)[:2], (503, "2"))
+        self.assertEqual(self.over_grpc(token), grpc.StatusCode.UNAVAILABLE)
+        status, _, body = self.answer(self.send(self.provider.token("ml", iss="https://other.example")))
+        self.assertEqual((status, "jwt_issuer" in body), (401, True), body)
+
+    @pytest.mark.long
+    def test_a_known_key_is_accepted_while_a_thousand_unknown_ones_share_a_fetch(self):
+        _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+        known = self.provider.token("ml", sub="user-2")
+        self.provider.key_id = "unpublished"
+        unknown = self.provider.token("ml")
+        self.provider.key_id = "one"
+        self.provider.may_answer.clear()
+        waiting = [self.send(unknown) for _ in range(1000)]
+        self.assertEqual(self.answer(self.send(known))[0], 200)
+        self.provider.may_answer.set()
+        # On a slow machine, the first ones have waited for too long.
+        statuses = [self.answer(connection)[0] for connection in waiting]
+        self.assertEqual((statuses[-1], set(statuses) - {401, 503}), (401, set()))
+        self.assertLess(self.provider.fetches.count("/keys"), 10)
 
 
 def as_bytes(number):

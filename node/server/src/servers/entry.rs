@@ -181,13 +181,21 @@ impl PortEntry {
             }
             request.extensions_mut().insert(origin.clone());
         }
-        let admitted = if is_page {
-            self.admit_to_page(peer, &mut request, required_role)
-        } else if is_signed {
-            self.node.security.admit_signed(peer)
-        } else {
-            self.node.security.admit(peer, &*request, required_role)
+        let admit = |request: &mut Request<RequestBody>| {
+            if is_page {
+                self.admit_to_page(peer, request, required_role)
+            } else if is_signed {
+                self.node.security.admit_signed(peer)
+            } else {
+                self.node.security.admit(peer, &*request, required_role)
+            }
         };
+        let mut admitted = admit(&mut request);
+        if matches!(admitted, Err(AuthError::UnknownKey)) {
+            // Boxed, because every request holds space for the largest of its futures.
+            let fetched = Box::pin(self.node.security.wait_for_keys()).await;
+            admitted = fetched.and_then(|()| admit(&mut request));
+        }
         let mut response = match (admitted, endpoint) {
             (Ok(auth), Some(endpoint)) => {
                 let caller = Caller { auth, peer, request_id: &request_id, traced: traced.as_ref() };
@@ -273,6 +281,9 @@ impl PortEntry {
             (PortProtocol::Grpc, _) => Status::from(refusal).into_http(),
             (_, AuthError::TooFast { retry_after }) => {
                 in_json(error(StatusCode::TOO_MANY_REQUESTS).after(retry_after))
+            }
+            (_, AuthError::KeysUnavailable { retry_after }) => {
+                in_json(error(StatusCode::SERVICE_UNAVAILABLE).after(retry_after))
             }
             _ if refusal.is_unknown() => {
                 let mut answer = in_json(error(StatusCode::UNAUTHORIZED));

@@ -59,7 +59,10 @@ pub fn rest(node: &Arc<Node>, web_ui: WebUi) -> PortEntry {
 /// Signs in to the web UI with a token, and returns the sealed session. The response to a wrong token is delayed,
 /// as it is for other requests.
 pub async fn sign_in(node: &Node, peer: &Peer, token: &str) -> Result<String, AuthError> {
-    let signed_in = node.security.sign_in(peer, token);
+    let mut signed_in = node.security.sign_in(peer, token);
+    if signed_in == Err(AuthError::UnknownKey) {
+        signed_in = node.security.wait_for_keys().await.and_then(|()| node.security.sign_in(peer, token));
+    }
     if let Err(refusal) = signed_in {
         node.refusals.record(peer, "/ui/sign-in", refusal).await;
     }

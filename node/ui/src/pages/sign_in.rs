@@ -12,7 +12,7 @@ use serde::Deserialize;
 use starling_server::servers::auth::session;
 use starling_server::servers::{self, AuthContext, Node, Peer};
 
-use crate::frame::PageRequest;
+use crate::frame::{PageRequest, retry_header};
 use crate::layout;
 use crate::parts::command;
 use crate::view::{COLOURS_COOKIE, TIME_ZONE_COOKIE};
@@ -71,8 +71,10 @@ pub(crate) async fn sign_in(
         Ok(sealed) => signed_in(&sealed, &peer, &back),
         Err(refusal) => {
             let content = show(&back, &refusal.to_string());
-            (StatusCode::UNAUTHORIZED, layout::page(&page_request.view, "Sign in", false, &content))
-                .into_response()
+            let retry = retry_header(refusal);
+            let status =
+                if retry.is_some() { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::UNAUTHORIZED };
+            (status, retry, layout::page(&page_request.view, "Sign in", false, &content)).into_response()
         }
     }
 }

@@ -32,7 +32,7 @@ pub(super) fn words<'a>(claims: &'a Claims, claim: &str) -> Vec<&'a str> {
 
 /// Finds a claim by its name, or by a path such as `realm_access.roles`. Names may contain dots themselves,
 /// as in `https://example.com/groups` and `kubernetes.io`, so the longest existing name is used first.
-fn find<'a>(claims: &'a Claims, path: &str) -> Option<&'a Value> {
+pub(super) fn find<'a>(claims: &'a Claims, path: &str) -> Option<&'a Value> {
     claims.get(path).or_else(|| {
         path.rmatch_indices('.').find_map(|(dot, _)| {
             let inner = claims.get(&path[..dot])?.as_object()?;

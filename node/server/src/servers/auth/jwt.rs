@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use jsonwebtoken::dangerous::insecure_decode_claims;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::JwkSet;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header, get_current_timestamp};
@@ -15,10 +16,10 @@ use starling_domain::Principal;
 use starling_resources::http::{Client, HttpError, Request, Retry, Url, is_loopback, redacted};
 use starling_resources::tokens::{self, Role};
 use starling_timing::Backoff;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore, watch};
 
 use super::auth_context::AuthContext;
-use super::claims::{Claims, groups, words};
+use super::claims::{Claims, find, groups, words};
 use super::group_rights;
 use super::security::AuthError;
 use super::tokens::Teams;
@@ -27,7 +28,10 @@ use crate::config::Settings;
 /// Providers change their keys rarely, and publish new ones long before they use them.
 const FETCH_EVERY: Duration = Duration::from_secs(600);
 /// Shortest pause between two requests to the provider, even if a token names an unknown key.
-const FETCH_AGAIN_AFTER: Duration = Duration::from_secs(10);
+const FETCH_AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// Longest time that a request with an unknown key waits for a fetch.
+const KEY_WAIT_MAX: Duration = Duration::from_secs(5);
+const WAITING_REQUESTS_MAX: usize = 1_024;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of tokens whose verification is remembered, since each is sent with many requests.
@@ -37,6 +41,17 @@ const MISSING_CLAIM: AuthError =
 const NO_ROLE: AuthError = AuthError::JwtRefused(
     "none of its groups has a role here (`jwt_role_claim`, `jwt_roles`, or a team's `groups`)",
 );
+const NO_ROLE_CLAIM: AuthError = AuthError::JwtRefused(
+    "it has no claim with the name in `jwt_role_claim`, so none of its groups has a role here",
+);
+const TOO_MANY_GROUPS: AuthError = AuthError::JwtRefused(
+    "its user has too many groups for a token, so the provider has left them out; assign app roles there, and set \
+     `jwt_role_claim = \"roles\"`",
+);
+const OTHER_ISSUER: AuthError = AuthError::JwtRefused("it is from another issuer (`jwt_issuer`)");
+const OTHER_ALGORITHM: AuthError =
+    AuthError::JwtRefused("it is signed by another algorithm (`jwt_algorithm`)");
+const KEYS_UNAVAILABLE: AuthError = AuthError::KeysUnavailable { retry_after: FETCH_AGAIN_AFTER };
 pub(super) const EXPIRED: AuthError = AuthError::JwtRefused("it has expired; get another one there");
 
 /// The identity provider of this node.
@@ -50,8 +65,19 @@ pub(super) struct Provider {
     keys: ArcSwap<HashMap<String, DecodingKey>>,
     /// Notified when a token names an unknown key, so that the keys are fetched again early.
     unknown_key: Notify,
+    fetches: watch::Sender<Fetches>,
+    /// One permit for each request that may wait for a fetch.
+    waiting: Semaphore,
     /// Verified tokens by their hash.
     checked: Mutex<HashMap<[u8; 32], Arc<VerifiedToken>>>,
+}
+
+/// Counts the fetches of the keys, which run one at a time.
+#[derive(Default)]
+struct Fetches {
+    started: u64,
+    finished: u64,
+    has_last_succeeded: bool,
 }
 
 pub(super) struct VerifiedToken {
@@ -84,6 +110,8 @@ impl Provider {
             roles,
             keys: ArcSwap::default(),
             unknown_key: Notify::new(),
+            fetches: watch::Sender::new(Fetches::default()),
+            waiting: Semaphore::new(WAITING_REQUESTS_MAX),
             checked: Mutex::default(),
         })
     }
@@ -99,21 +127,49 @@ impl Provider {
             return Ok(known);
         }
 
-        let claims = self.check(token)?;
+        let keys = self.keys.load_full();
+        let claims = self.check(token, &keys)?;
         let subject = claims.get("sub").and_then(|subject| subject.as_str());
         let ends_at = claims.get("exp").and_then(|exp| exp.as_u64());
         let (subject, ends_at) = subject.zip(ends_at).ok_or(MISSING_CLAIM)?;
         let groups = self.groups_with_role(&claims, &teams);
         let principal = Principal::named(&format!("jwt:{subject}"));
-        let (auth, role) = group_rights::resolve(principal, &groups, &self.roles, &teams).ok_or(NO_ROLE)?;
+        let rights = group_rights::resolve(principal, &groups, &self.roles, &teams);
+        let (auth, role) = rights.ok_or_else(|| self.refusal_without_role(&claims))?;
 
         let verified = Arc::new(VerifiedToken { auth, role, groups, ends_at, teams });
         let mut checked = self.checked.lock();
         if checked.len() >= CHECKED_MAX {
             checked.clear();
         }
-        checked.insert(hash, Arc::clone(&verified));
+        // The key may have been withdrawn during the verification.
+        if Arc::ptr_eq(&keys, &self.keys.load_full()) {
+            checked.insert(hash, Arc::clone(&verified));
+        }
         Ok(verified)
+    }
+
+    /// Waits for the next fetch that starts. One that is under way may have read the keys before the new one was added.
+    pub(super) async fn wait_for_keys(&self) -> Result<(), AuthError> {
+        let _permit = self.waiting.try_acquire().map_err(|_| KEYS_UNAVAILABLE)?;
+        let mut fetches = self.fetches.subscribe();
+        let started = fetches.borrow().started;
+        self.unknown_key.notify_one();
+
+        let next = fetches.wait_for(|fetches| fetches.finished > started);
+        match tokio::time::timeout(KEY_WAIT_MAX, next).await {
+            Ok(Ok(fetches)) if fetches.has_last_succeeded => Ok(()),
+            _ => Err(KEYS_UNAVAILABLE),
+        }
+    }
+
+    fn refusal_without_role(&self, claims: &Claims) -> AuthError {
+        if find(claims, &self.role_claim).is_some() {
+            return NO_ROLE;
+        }
+        // Entra ID lists the claims here that were too large for the token.
+        let left_out = claims.get("_claim_names").and_then(|names| names.get(&self.role_claim));
+        if left_out.is_some() { TOO_MANY_GROUPS } else { NO_ROLE_CLAIM }
     }
 
     /// If a claim is one string that names no known group, its words count, but only for `jwt_roles`. So a user of
@@ -130,30 +186,30 @@ impl Provider {
         found.into_iter().map(str::to_owned).collect()
     }
 
-    fn check(&self, token: &str) -> Result<Claims, AuthError> {
+    fn check(&self, token: &str, keys: &HashMap<String, DecodingKey>) -> Result<Claims, AuthError> {
         let refused = AuthError::JwtRefused;
         let header = decode_header(token).map_err(|_| refused("it is not a signed JWT"))?;
-        let keys = self.keys.load();
+        if !self.validation.algorithms.contains(&header.alg) {
+            return Err(OTHER_ALGORITHM);
+        }
         let key = match &header.kid {
             Some(kid) => keys.get(kid),
             None if keys.len() == 1 => keys.values().next(),
             None => None,
         };
         let Some(key) = key else {
-            self.unknown_key.notify_one();
-            return Err(refused(if keys.is_empty() {
-                "this node has no keys of the issuer yet; its log has the reason"
-            } else {
-                "its key is not one that the issuer publishes; try again in ten seconds if it is new"
-            }));
+            // The unverified claim only chooses between two refusals. No fetch would bring another issuer's key.
+            let claims = insecure_decode_claims::<Claims>(token).unwrap_or_default();
+            let issuer = claims.get("iss").and_then(|issuer| issuer.as_str());
+            let is_foreign = issuer.is_some_and(|issuer| issuer != self.issuer);
+            return Err(if is_foreign { OTHER_ISSUER } else { AuthError::UnknownKey });
         };
         let decoded = decode::<Claims>(token, key, &self.validation);
         decoded.map(|decoded| decoded.claims).map_err(|error| match error.kind() {
             ErrorKind::ExpiredSignature => EXPIRED,
             ErrorKind::ImmatureSignature => refused("it is not valid yet: check this node's clock"),
             ErrorKind::InvalidAudience => refused("it is for another audience (`jwt_audience`)"),
-            ErrorKind::InvalidIssuer => refused("it is from another issuer (`jwt_issuer`)"),
-            ErrorKind::InvalidAlgorithm => refused("it is signed by another algorithm (`jwt_algorithm`)"),
+            ErrorKind::InvalidIssuer => OTHER_ISSUER,
             ErrorKind::InvalidSignature => refused("its signature is wrong"),
             _ => MISSING_CLAIM,
         })
@@ -163,21 +219,27 @@ impl Provider {
     /// valid.
     pub(super) async fn follow(&self) {
         let client = Client::default();
-        let mut backoff = Backoff::new(FETCH_AGAIN_AFTER / 4, FETCH_EVERY);
+        let mut backoff = Backoff::new(FETCH_AGAIN_AFTER, FETCH_EVERY);
+        let mut published = None;
         loop {
+            self.fetches.send_modify(|fetches| fetches.started += 1);
             let fetched = tokio::time::timeout(TIMEOUT, Box::pin(self.fetch(&client))).await;
-            let pause = if matches!(fetched, Ok(Ok(_))) { FETCH_EVERY } else { backoff.next_wait() };
+            let has_succeeded = matches!(fetched, Ok(Ok(_)));
+            let pause = if has_succeeded { FETCH_EVERY } else { backoff.next_wait() };
             let retry_after = match &fetched {
                 Ok(Err(FetchError::Http(error))) => error.retry_after().unwrap_or_default(),
                 _ => Duration::ZERO,
             };
 
             match fetched {
-                Ok(Ok(keys)) => {
+                Ok(Ok(set)) => {
                     backoff.reset();
-                    self.keys.store(keys.into());
-                    // A key may have been withdrawn, so all tokens have to be verified again.
-                    self.checked.lock().clear();
+                    if published.as_ref() != Some(&set) {
+                        self.keys.store(self.usable_keys(&set).into());
+                        // A key may have been withdrawn, so all tokens have to be verified again.
+                        self.checked.lock().clear();
+                        published = Some(set);
+                    }
                 }
                 Ok(Err(error)) => tracing::warn!(
                     %error,
@@ -192,6 +254,10 @@ impl Provider {
                 }
             }
 
+            self.fetches.send_modify(|fetches| {
+                fetches.finished += 1;
+                fetches.has_last_succeeded = has_succeeded;
+            });
             tokio::time::sleep(retry_after.clamp(FETCH_AGAIN_AFTER, FETCH_EVERY)).await;
 
             // The wait ends early if a token names an unknown key.
@@ -199,7 +265,7 @@ impl Provider {
         }
     }
 
-    async fn fetch(&self, client: &Client) -> Result<HashMap<String, DecodingKey>, FetchError> {
+    async fn fetch(&self, client: &Client) -> Result<JwkSet, FetchError> {
         #[derive(Deserialize)]
         struct Configuration {
             issuer: String,
@@ -213,17 +279,20 @@ impl Provider {
                 configuration.issuer
             )));
         }
-        let set: JwkSet = get(client, &configuration.jwks_uri).await?;
+        get(client, &configuration.jwks_uri).await
+    }
+
+    fn usable_keys(&self, set: &JwkSet) -> HashMap<String, DecodingKey> {
         let mut keys = HashMap::new();
-        for key in set.keys {
+        for key in &set.keys {
             // Keys of other types are not meant for signing these tokens.
-            if let Ok(usable) = DecodingKey::from_jwk(&key)
+            if let Ok(usable) = DecodingKey::from_jwk(key)
                 && usable.family() == self.family()
             {
-                keys.insert(key.common.key_id.unwrap_or_default(), usable);
+                keys.insert(key.common.key_id.clone().unwrap_or_default(), usable);
             }
         }
-        Ok(keys)
+        keys
     }
 
     fn family(&self) -> jsonwebtoken::AlgorithmFamily {

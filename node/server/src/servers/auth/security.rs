@@ -107,6 +107,17 @@ pub enum AuthError {
     /// The node does not accept this token of the identity provider.
     #[error("this token of your identity provider is refused: {0}")]
     JwtRefused(&'static str),
+    /// The key may be new, so a request is refused only if it is still unknown after the next fetch.
+    #[error("this token of your identity provider is refused: its key is not one that the issuer publishes")]
+    UnknownKey,
+    /// The fetch has failed or is late, or too many requests wait for it.
+    #[error(
+        "the key of this token is not known yet, and this node cannot fetch the keys of your identity provider now; try again, or see the node's log"
+    )]
+    KeysUnavailable {
+        /// Time after which the keys may have been fetched.
+        retry_after: Duration,
+    },
     /// The signature was made with another secret, or over another body.
     #[error(
         "the signature X-Hub-Signature-256 or X-MLflow-Signature does not fit the body and the secret of this automation"
@@ -182,6 +193,7 @@ impl AuthError {
                 | Self::UnknownTeam
                 | Self::RightsChanged
                 | Self::JwtRefused(_)
+                | Self::UnknownKey
                 | Self::WrongSignature
         )
     }
@@ -192,6 +204,7 @@ impl From<AuthError> for Status {
         let text = refusal.to_string();
         match refusal {
             AuthError::TooFast { retry_after } => try_again(Code::ResourceExhausted, text, retry_after),
+            AuthError::KeysUnavailable { retry_after } => try_again(Code::Unavailable, text, retry_after),
             _ if refusal.is_unknown() => Self::unauthenticated(text),
             _ => Self::permission_denied(text),
         }
@@ -219,6 +232,14 @@ impl Security {
         match &self.provider {
             Some(provider) => provider.follow().await,
             None => std::future::pending().await,
+        }
+    }
+
+    /// Called after [`AuthError::UnknownKey`]. On success, the node has the provider's current keys.
+    pub(crate) async fn wait_for_keys(&self) -> Result<(), AuthError> {
+        match &self.provider {
+            Some(provider) => provider.wait_for_keys().await,
+            None => Ok(()),
         }
     }
 
