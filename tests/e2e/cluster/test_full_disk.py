@@ -124,7 +124,7 @@ class FullDisk(unittest.TestCase):
         leave_inodes(disk, 20)
         eventually("it is a finding", lambda: "diskFree" in node.run("status"))
 
-    def test_a_feedback_store_that_a_full_disk_has_stopped_is_reported_until_the_restart(self):
+    def test_a_feedback_store_that_a_full_disk_has_stopped_is_reported_until_it_recovers(self):
         node, disk = self.node_on_a_small_disk()
         node.serve("identity", "v1", onnx_file.identity([("x", "y", "FP32", [-1])]))
 
@@ -134,13 +134,10 @@ class FullDisk(unittest.TestCase):
 
         leave_inodes(disk, 0)
         eventually("the store stops", lambda: send_feedback() == 503 and "feedback cannot be kept" in node.log())
-        leave_inodes(disk, 1000)
         eventually("it is a finding", lambda: "feedbackFailing" in node.run("status"))
-        self.assertIn("restart the node", " ".join(node.run("status").split()))
-        node.kill()
-        node.start_again()
+        leave_inodes(disk, 1000)
         eventually("feedback is accepted", lambda: send_feedback() == 200)
-        self.assertNotIn("feedbackFailing", node.run("status"))
+        eventually("the finding ends", lambda: "feedbackFailing" not in node.run("status"))
 
     def test_feedback_leaves_the_log_its_room(self):
         node, disk = self.node_on_a_small_disk()

@@ -27,7 +27,8 @@ pub(super) async fn run(intake: Arc<Intake>) {
                 let deliveries = homes.into_iter().map(|home| deliver(&intake, home));
                 futures::future::join_all(deliveries).await;
             }
-            Err(error) => return tracing::debug!(%error, "feedback delivery has stopped"),
+            Err(_) if intake.store.has_ended() => return,
+            Err(error) => tracing::debug!(%error, "feedback delivery waits for the store"),
         }
         if last_sizes.is_none_or(|at| at.elapsed() >= SIZES_INTERVAL) {
             last_sizes = Some(Instant::now());
@@ -43,7 +44,7 @@ async fn deliver(intake: &Intake, home: NodeId) {
         let batch = match intake.store.first(home, ITEMS_PER_BATCH).await {
             Ok(Some(batch)) => batch,
             Ok(None) => return,
-            Err(error) => return tracing::debug!(%error, "feedback delivery has stopped"),
+            Err(error) => return tracing::debug!(%error, "feedback delivery waits for the store"),
         };
         let until = batch.until;
         let count = batch.items.len() as u64;

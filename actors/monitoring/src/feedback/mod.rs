@@ -54,7 +54,7 @@ pub mod wire;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -229,9 +229,8 @@ impl FeedbackHandle {
         self.intake.record(items, wait_counted, deadline).await
     }
 
-    /// Returns the cell that gets the message of an error that stops the store. After such an error, the node refuses
-    /// feedback until it is restarted.
-    pub(crate) fn failure(&self) -> Arc<OnceLock<String>> {
+    /// Returns the cell that holds the message of an error for as long as the store refuses feedback because of it.
+    pub(crate) fn failure(&self) -> Arc<Mutex<Option<String>>> {
         Arc::clone(&self.intake.store.failure)
     }
 

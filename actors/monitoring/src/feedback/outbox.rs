@@ -64,6 +64,15 @@ impl<D: FileStore> FeedbackOutbox<D> {
         Ok(Self { disk, bytes_max, queues })
     }
 
+    /// Like [`Self::open`], after an error.
+    pub fn reopen(disk: D, bytes_max: u64) -> Result<Self, SegmentError> {
+        let mut outbox = Self::open(disk, bytes_max)?;
+        for queue in outbox.queues.values() {
+            queue.segments.rewrite_last(&mut outbox.disk)?;
+        }
+        Ok(outbox)
+    }
+
     /// Homes with feedback that waits.
     pub fn homes(&self) -> Vec<NodeId> {
         let waiting = self.queues.iter().filter(|(_, queue)| queue.delivered < queue.segments.end());

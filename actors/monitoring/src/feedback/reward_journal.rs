@@ -10,9 +10,10 @@
 //! how many requests each arm has served. That is called a count, and its mark names the last decision included in it.
 //!
 //! Nothing may be acknowledged before [`RewardJournal::sync`] has returned, and no delta may be proposed
-//! before [`RewardJournal::seal`] has. After an error the journal must be opened again.
+//! before [`RewardJournal::seal`] has. After an error, only [`RewardJournal::reopen`] may be called.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,13 +110,20 @@ pub struct RewardJournal<D> {
     prediction_counts: HashMap<(Arc<str>, LogIndex, Ordinal), u64>,
     /// Log time of the last count.
     counted_at: Option<LogTime>,
+    /// The counts since the last sync, each with the position after its record, once it has been appended. No client
+    /// would send them again after an error.
+    unsynced_counts: Vec<(ArmCounts, Option<Position>)>,
     /// The open delta has a reward whose request has not been counted yet.
     awaits_count: bool,
     /// There are no files although this is not the node's first start, so the number of the next delta is unknown.
     has_lost_position: bool,
     /// The number of the next delta according to the files at startup. If the log already has a delta with that
-    /// number, the files are out of date.
+    /// number, the files are out of date. `None` once the log has confirmed a number.
     next_delta_at_start: Option<u64>,
+    /// Number of the delta that was open at startup, if it had any credits.
+    closed_at_start: Option<u64>,
+    /// Number of the open delta at the last sync.
+    synced_delta: u64,
     /// The last segment of the journal is full.
     checkpoint_due: bool,
     /// The times at which segments were closed for their age, the oldest first.
@@ -129,7 +137,49 @@ pub struct RewardJournal<D> {
 
 impl<D: FileStore> RewardJournal<D> {
     /// Reads the files. `boot` is the number of this node's starts.
-    pub fn open(mut disk: D, node: NodeId, boot: u32, limits: JournalLimits) -> Result<Self, SegmentError> {
+    pub fn open(disk: D, node: NodeId, boot: u32, limits: JournalLimits) -> Result<Self, SegmentError> {
+        let mut opened = Self::read(disk, node, boot, limits)?;
+        // If the disk was restored from a backup, the log may already have the delta that is open here. Rewards added
+        // to it would be lost, so it is closed.
+        if !opened.journal_state.open.is_empty() {
+            opened.closed_at_start = Some(opened.journal_state.next_delta);
+            opened.close_delta()?;
+        }
+        Ok(opened)
+    }
+
+    /// Reads the files again after an error, in the same boot, and repeats the counts that they lack. New records stay
+    /// in memory until the next sync, so a call that fails can be repeated.
+    pub fn reopen(&self, disk: D, node: NodeId) -> Result<Self, SegmentError> {
+        // Without its earlier records, this boot would credit decisions twice and use the numbers of deltas again.
+        let records_lost =
+            || SegmentError::Io(io::Error::other("its files have lost records; restart the node"));
+        if !disk.list()?.iter().any(|name| name == BOOTS) {
+            return Err(records_lost());
+        }
+        let mut opened = Self::read(disk, node, self.boot, self.limits)?;
+        if opened.journal_state.next_delta < self.synced_delta {
+            return Err(records_lost());
+        }
+        opened.journal.rewrite_last(&mut opened.disk)?;
+        opened.quarantined.rewrite_last(&mut opened.disk)?;
+        let stored_end = opened.journal.end();
+
+        opened.prediction_counts.clone_from(&self.prediction_counts);
+        opened.counted_at = self.counted_at;
+        opened.awaits_count = self.awaits_count;
+        opened.next_delta_at_start = self.next_delta_at_start;
+        opened.closed_at_start = self.closed_at_start;
+        if self.closed_at_start == Some(opened.journal_state.next_delta) {
+            opened.close_delta()?;
+        }
+
+        let lost = self.unsynced_counts.iter().filter(|(_, end)| end.is_none_or(|end| end > stored_end));
+        opened.write_counts(lost.map(|(counts, _)| counts.clone()).collect())?;
+        Ok(opened)
+    }
+
+    fn read(mut disk: D, node: NodeId, boot: u32, limits: JournalLimits) -> Result<Self, SegmentError> {
         let mut journal = Segments::open(&mut disk, JOURNAL, limits.segment_bytes)?;
         let quarantined = Segments::open(&mut disk, QUARANTINE, limits.segment_bytes)?;
         let boots = Boots::open(boot, limits.horizon, read_checked::<StoredBoots>(&disk, BOOTS)?);
@@ -166,8 +216,11 @@ impl<D: FileStore> RewardJournal<D> {
 
         disk.replace(BOOTS, &encode_file(&boots.stored()))?;
         let all = |segments: &Segments| segments.first_segment()..=segments.last_segment();
-        let mut opened = Self {
+        Ok(Self {
             next_delta_at_start: Some(journal_state.next_delta),
+            closed_at_start: None,
+            synced_delta: journal_state.next_delta,
+            unsynced_counts: Vec::new(),
             rolls: checkpoint.rolls,
             open_since: None,
             unscrubbed_journal: all(&journal),
@@ -184,14 +237,7 @@ impl<D: FileStore> RewardJournal<D> {
             awaits_count: false,
             has_lost_position,
             checkpoint_due: false,
-        };
-
-        // If the disk was restored from a backup, the log may already have the delta that is open here. Rewards added
-        // to it would be lost, so it is closed.
-        if !opened.journal_state.open.is_empty() {
-            opened.close_delta()?;
-        }
-        Ok(opened)
+        })
     }
 
     /// If true, `take` must not be called before [`RewardJournal::resume_after`] has set the number of the next delta.
@@ -201,9 +247,10 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Records that the log has this node's deltas up to `number`. Returns true if that shows that the files were lost
     /// or are out of date. The node then numbers its deltas from there on. It also refuses rewards for decisions of
-    /// earlier boots, because it cannot tell which of them were already rewarded.
+    /// earlier boots, because it cannot tell which of them were already rewarded. Until
+    /// [`RewardJournal::committed`] is called, the call may be repeated with the same result.
     pub fn resume_after(&mut self, number: u64) -> Result<bool, SegmentError> {
-        let is_behind = self.next_delta_at_start.take().is_some_and(|next_delta| next_delta <= number);
+        let is_behind = self.next_delta_at_start.is_some_and(|next_delta| next_delta <= number);
         if is_behind {
             self.boots.give_up_earlier_boots();
             self.disk.replace(BOOTS, &encode_file(&self.boots.stored()))?;
@@ -244,6 +291,8 @@ impl<D: FileStore> RewardJournal<D> {
     pub fn sync(&mut self) -> Result<(), SegmentError> {
         if self.journal.has_unsynced() {
             self.checkpoint_due = self.journal.sync(&mut self.disk)?;
+            self.unsynced_counts.clear();
+            self.synced_delta = self.journal_state.next_delta;
         }
         // `Segments::sync` returns whether the segment is full.
         if self.quarantined.has_unsynced() && self.quarantined.sync(&mut self.disk)? {
@@ -265,6 +314,7 @@ impl<D: FileStore> RewardJournal<D> {
 
     /// Records that the log has confirmed all deltas up to this one.
     pub fn committed(&mut self, number: u64) -> Result<(), SegmentError> {
+        self.next_delta_at_start = None;
         if self.journal_state.sealed.front().is_some_and(|first| first.number <= number) {
             // The next sync makes this durable. If the node crashes before that, it only handles the delta again.
             self.write(Content::Committed(number))?;
@@ -321,16 +371,28 @@ impl<D: FileStore> RewardJournal<D> {
         let mark = CountedUntil { until: DecisionNumber { boot: self.boot, sequence: decided }, since };
         let counted = |(cell, count)| PredictionCount { cell: Some(CreditedCell::new(&cell, 0)), count };
         let new_counts = Vec::from_iter(new_counts.into_iter().map(counted));
-        let mut records = new_counts.chunks(CELLS_PER_RECORD_MAX).peekable();
-        while let Some(arms) = records.next() {
-            if self.journal_state.open.cells().count() + arms.len() >= super::deltas::CELLS_MAX {
+        let record = |arms: &[PredictionCount]| ArmCounts { mark: None, arms: arms.to_vec() };
+        let mut records = Vec::from_iter(new_counts.chunks(CELLS_PER_RECORD_MAX).map(record));
+        if let Some(last) = records.last_mut() {
+            last.mark = Some((&mark).into());
+        }
+        self.write_counts(records)
+    }
+
+    fn write_counts(&mut self, records: Vec<ArmCounts>) -> Result<(), SegmentError> {
+        // All are remembered before the first step that can fail.
+        let first = self.unsynced_counts.len();
+        self.unsynced_counts.extend(records.iter().map(|counts| (counts.clone(), None)));
+
+        for (index, counts) in (first..).zip(records) {
+            if self.journal_state.open.cells().count() + counts.arms.len() >= super::deltas::CELLS_MAX {
                 self.close_delta()?;
             }
-            let mark = records.peek().is_none().then(|| (&mark).into());
-            self.write(Content::Counted(ArmCounts { mark, arms: arms.to_vec() }))?;
+            self.write(Content::Counted(counts))?;
+            self.unsynced_counts[index].1 = Some(self.journal.end());
+            self.close_if_full()?;
         }
-
-        self.close_if_full()
+        Ok(())
     }
 
     /// Lets rewards count for as long as an experiment waits for them, if that is beyond the configured horizon.

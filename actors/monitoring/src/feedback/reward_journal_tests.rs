@@ -463,3 +463,82 @@ fn a_folder_is_a_disk_like_the_one_in_memory() {
     drain(&mut home, &mut log);
     assert_eq!(log.sums.values().map(|sums| sums.count).sum::<i64>(), 50);
 }
+
+/// One round of a node: five more predictions, their count, and a reward for the last one. The node's counter of
+/// assignments is emptied by the count, as `draws` is here.
+fn serve_round(
+    home: &mut RewardJournal<MemoryStore>,
+    log: &mut Log,
+    round: u64,
+    draws: &mut u64,
+) -> Result<(), super::segments::SegmentError> {
+    let ledger = OneRollout { instead: None, by_decision: true };
+    let now = LogTime::from_micros(round * 1_000_000);
+    let arm = ledger.counted_arms(now).remove(0);
+    let assigned = DeltaCell {
+        rollout: "assigned".into(),
+        started_at: arm.started_at,
+        arm: arm.arm,
+        epoch: arm.epoch,
+        slice: 0,
+        cluster: 0,
+        metric: DECISIONS,
+    };
+    home.count_requests(vec![(arm, round * 5)], [(assigned, std::mem::take(draws))], now, round * 5)?;
+    home.take(&[feedback(round * 5)], moment(&ledger))?;
+    home.sync()?;
+    if round.is_multiple_of(3)
+        && let Some(sealed) = home.seal()?.cloned()
+    {
+        log.apply(&sealed);
+        home.committed(sealed.number)?;
+    }
+    home.maintain(now, round * 5)
+}
+
+#[test]
+fn rewards_and_predictions_count_once_whichever_write_fails() {
+    const ROUNDS: u64 = 20;
+    for kept in [0, 60, 128, 200, 255] {
+        for operations in 0.. {
+            let mut disk = MemoryStore::default();
+            let mut home = RewardJournal::open(disk.clone(), HOME, 1, LIMITS).unwrap();
+            disk.fail_after(operations);
+            let mut log = Log::default();
+            let mut failures = 0;
+            for round in 1..=ROUNDS {
+                let mut draws = 3;
+                while serve_round(&mut home, &mut log, round, &mut draws).is_err() {
+                    assert!(home.reopen(disk.clone(), HOME).is_err());
+                    failures += 1;
+                    disk = disk.after_crash(kept);
+                    home = home.reopen(disk.clone(), HOME).unwrap();
+                    // The first recovery is followed by another error.
+                    if failures == 1 {
+                        disk.fail_after(operations % 3);
+                    }
+                }
+            }
+            if failures == 0 {
+                break;
+            }
+
+            let mut restarted = RewardJournal::open(disk.after_crash(0), HOME, 2, LIMITS).unwrap();
+            drain(&mut restarted, &mut log);
+            let count = |rollout: &str, metric: u8| {
+                let cells =
+                    log.sums.iter().filter(|(cell, _)| &*cell.rollout == rollout && cell.metric == metric);
+                cells.map(|(_, sums)| sums.count).sum::<i64>()
+            };
+            let counts = [count("digits", PRIMARY), count("digits", DECISIONS), count("assigned", DECISIONS)];
+            assert_eq!(counts, [1, 5, 3].map(|each| each * ROUNDS as i64), "{kept} {operations}");
+        }
+    }
+}
+
+#[test]
+fn a_journal_whose_files_are_gone_is_not_reopened() {
+    let home = RewardJournal::open(MemoryStore::default(), HOME, 1, LIMITS).unwrap();
+    let error = home.reopen(MemoryStore::default(), HOME).err().unwrap();
+    assert!(error.to_string().ends_with("restart the node"), "{error}");
+}

@@ -88,6 +88,15 @@ impl Segments {
         Ok(segments)
     }
 
+    /// Writes the last segment again. After a failed sync, its records may be readable although they are not on the disk,
+    /// and no later sync would write them.
+    pub fn rewrite_last(&self, disk: &mut impl FileStore) -> io::Result<()> {
+        let Some((&last, 1..)) = self.segments.last_key_value() else { return Ok(()) };
+        let file = self.file(last);
+        let content = disk.read(&file)?;
+        disk.replace(&file, &content)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.bytes() == 0
     }

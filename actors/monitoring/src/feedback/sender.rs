@@ -34,7 +34,13 @@ pub(super) struct CreditSender {
 impl CreditSender {
     /// Runs until the store has ended.
     pub(super) async fn run(self) {
-        self.find_position().await;
+        while self.find_position().await.is_err() {
+            if self.store.has_ended() {
+                return;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+
         let interval = self.flush_interval.max(FLUSH_INTERVAL_MIN);
         let mut ticks = tokio::time::interval(interval);
         // A late tick must not be followed by an early one.
@@ -43,10 +49,8 @@ impl CreditSender {
             ticks.tick().await;
             match self.send_next().await {
                 Ok(_) => {}
-                Err(FeedbackError::Unavailable(reason)) => {
-                    return tracing::debug!(reason, "no more rewards are sent");
-                }
-                Err(error) => tracing::warn!(%error, "rewards were not sent"),
+                Err(_) if self.store.has_ended() => return,
+                Err(error) => tracing::debug!(%error, "rewards wait for the store"),
             }
         }
     }
@@ -65,7 +69,7 @@ impl CreditSender {
     /// Returns once the log has all rewards that were credited until now. Waits for a quorum without a limit.
     pub(super) async fn send_all(&self) -> Result<(), FeedbackError> {
         if !*self.has_position.borrow() {
-            self.find_position().await;
+            self.find_position().await?;
         }
         while self.send_next().await? {}
         Ok(())
@@ -73,21 +77,22 @@ impl CreditSender {
 
     /// Finds the number of this node's last delta in the log. A node that has lost its files must not number its deltas
     /// from 1 again.
-    async fn find_position(&self) {
+    async fn find_position(&self) -> Result<(), FeedbackError> {
         while let Err(reason) = self.replicated.catch_up(CATCH_UP_TIMEOUT).await {
             tracing::debug!(reason, "this node cannot determine yet which of its rewards the Raft log has");
             tokio::time::sleep(RETRY_DELAY).await;
         }
         let confirmed = self.replicated.confirmed();
-        let is_disk_outdated = self.store.resume_after(confirmed).await.unwrap_or_default();
+        let is_disk_outdated = self.store.resume_after(confirmed).await?;
         if is_disk_outdated {
             tracing::warn!(
                 "the log has rewards that this node's disk lacks, so its earlier predictions take no more"
             );
-            let _ = self.mark_inherited_incomplete().await;
+            self.mark_inherited_incomplete().await?;
         }
         self.confirm(confirmed).await;
         self.has_position.send_replace(true);
+        Ok(())
     }
 
     /// This node also handles the feedback of removed nodes that it has taken over from (its predecessors). The deltas

@@ -1,12 +1,14 @@
 //! The thread that owns the feedback files: the journal of rewards, and the outbox of feedback that waits for delivery.
 //! It handles all queued requests together, syncs the files once, and only then replies (group commit).
+//! After an error, it fails all requests until it has opened the files again.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use starling_disk::check_space;
 use starling_domain::decision::{Decision, DecisionNumber};
 use starling_domain::rollouts::Credits;
@@ -16,10 +18,11 @@ use starling_serving::routing::routing_table::VersionId;
 use starling_serving::traffic::draw_counts::AssignmentCell;
 use starling_serving::traffic::stage_traffic::Traffic;
 use starling_timing::unix_micros;
+use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{Semaphore, TryAcquireError, mpsc, oneshot};
 
 use super::FeedbackError;
-use super::disk::{FileStore, FolderStore};
+use super::disk::FolderStore;
 use super::following::FollowedNodes;
 use super::item::{Disposition, Feedback};
 use super::journal_state::SealedDelta;
@@ -42,6 +45,11 @@ const COUNTING_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// The retry delay that clients are given if the disk or the outbox is full.
 const RETRY_AFTER_FULL: Duration = Duration::from_secs(5);
+/// Bounds of the pause before the files are opened again. It doubles while errors follow each other.
+const REOPEN_DELAY_MIN: Duration = Duration::from_secs(1);
+const REOPEN_DELAY_MAX: Duration = Duration::from_secs(10);
+/// Time between two checks for requests during that pause.
+const REFUSAL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Clone)]
 pub(super) struct StoreConfig {
@@ -105,8 +113,8 @@ pub(super) struct RewardStore {
     folder: Arc<Path>,
     /// One permit for each feedback item that may wait for the thread.
     permits: Arc<Semaphore>,
-    /// The message of the error that has stopped the thread, if any.
-    pub(super) failure: Arc<OnceLock<String>>,
+    /// The message of the last error, until the files are in use again.
+    pub(super) failure: Arc<Mutex<Option<String>>>,
 }
 
 impl RewardStore {
@@ -116,21 +124,25 @@ impl RewardStore {
         replicated: Arc<dyn ReplicatedLog>,
         counts: NodeCounts,
     ) -> Result<Self, SegmentError> {
-        let disk = |name: &str| folder(&config.folder.join(name), config.is_durable);
-        let journal = RewardJournal::open(disk("home")?, config.node, config.boot, config.home)?;
-        let outbox = FeedbackOutbox::open(disk("outbox")?, config.outbox_bytes_max)?;
+        let journal = RewardJournal::open(config.journal_disk()?, config.node, config.boot, config.home)?;
+        let outbox = FeedbackOutbox::open(config.outbox_disk()?, config.outbox_bytes_max)?;
         let (request_sender, receiver) = mpsc::channel(QUEUED_REQUESTS_MAX);
-        let failure = Arc::new(OnceLock::new());
-        let writer = Writer { journal, outbox, replicated, counts, is_closed: false };
-        let thread_failure = Arc::clone(&failure);
-        std::thread::Builder::new().name("feedback".to_owned()).spawn(move || {
-            if let Err(error) = writer.run(receiver) {
-                tracing::error!(%error, "feedback cannot be kept any more; it is refused until this node is started again");
-                let _ = thread_failure.set(format!("{error}; restart the node once that is fixed"));
-            }
-        })?;
+        let failure = Arc::new(Mutex::new(None));
+        let folder = Arc::from(config.folder.as_path());
+        let writer = Writer {
+            config,
+            journal,
+            outbox,
+            failure: Arc::clone(&failure),
+            unsynced: Vec::new(),
+            replicated,
+            counts,
+            is_closed: false,
+            is_ending: false,
+        };
+        std::thread::Builder::new().name("feedback".to_owned()).spawn(move || writer.run(receiver))?;
         let permits = Arc::new(Semaphore::new(ITEMS_WAITING_MAX));
-        Ok(Self { request_sender, folder: config.folder.into(), permits, failure })
+        Ok(Self { request_sender, folder, permits, failure })
     }
 
     /// Evaluates feedback about decisions that this node is responsible for. The results are returned after
@@ -273,31 +285,107 @@ impl RewardStore {
         answer.await.map_err(|_| self.stop_reason())
     }
 
+    /// Whether the thread has ended, because the node is stopping. Otherwise a failed request may be repeated.
+    pub(super) fn has_ended(&self) -> bool {
+        self.request_sender.is_closed()
+    }
+
+    pub(super) fn is_failing(&self) -> bool {
+        self.failure.lock().is_some()
+    }
+
     fn stop_reason(&self) -> FeedbackError {
-        let reason = self.failure.get().map_or("this node is stopping", String::as_str);
+        let failure = self.failure.lock().clone();
+        // The reply is dropped a moment before the error is published.
+        let fallback = if self.has_ended() { "this node is stopping" } else { "a write has failed" };
+        let reason = failure.as_deref().unwrap_or(fallback);
         FeedbackError::Unavailable(format!("feedback cannot be kept on this node: {reason}"))
     }
 }
 
-fn folder(path: &Path, is_durable: bool) -> io::Result<FolderStore> {
-    FolderStore::open(path, is_durable)
+impl StoreConfig {
+    fn journal_disk(&self) -> io::Result<FolderStore> {
+        FolderStore::open(&self.folder.join("home"), self.is_durable)
+    }
+
+    fn outbox_disk(&self) -> io::Result<FolderStore> {
+        FolderStore::open(&self.folder.join("outbox"), self.is_durable)
+    }
 }
 
-struct Writer<D> {
-    journal: RewardJournal<D>,
-    outbox: FeedbackOutbox<D>,
+struct Writer {
+    config: StoreConfig,
+    journal: RewardJournal<FolderStore>,
+    outbox: FeedbackOutbox<FolderStore>,
+    failure: Arc<Mutex<Option<String>>>,
+    /// Requests without a reply that are not durable yet, in order. Their senders would not notice a loss.
+    unsynced: Vec<StoreRequest>,
     replicated: Arc<dyn ReplicatedLog>,
     counts: NodeCounts,
     /// Whether the node is stopping, and evaluates no more feedback.
     is_closed: bool,
+    /// Whether [`StoreRequest::End`] has arrived.
+    is_ending: bool,
 }
 
 /// Sends a reply after the flush.
 type DeferredReply = Box<dyn FnOnce() + Send>;
 
-impl<D: FileStore> Writer<D> {
+impl Writer {
+    fn run(mut self, mut receiver: mpsc::Receiver<StoreRequest>) {
+        let mut delay = REOPEN_DELAY_MIN;
+        let mut outcome = self.serve(&mut receiver);
+        while let Err(error) = outcome {
+            tracing::error!(%error, "feedback cannot be kept; it is refused until its files can be opened again");
+            *self.failure.lock() = Some(error.to_string());
+            self.refuse_requests(&mut receiver, delay);
+            if self.is_ending {
+                return;
+            }
+
+            let started = Instant::now();
+            outcome = self.reopen().and_then(|()| self.serve(&mut receiver));
+            let has_worked = started.elapsed() > REOPEN_DELAY_MAX;
+            delay = if has_worked { REOPEN_DELAY_MIN } else { REOPEN_DELAY_MAX.min(delay * 2) };
+        }
+    }
+
+    /// A request fails when it is dropped with its reply channel.
+    fn refuse_requests(&mut self, receiver: &mut mpsc::Receiver<StoreRequest>, duration: Duration) {
+        let started = Instant::now();
+        while !self.is_ending && started.elapsed() < duration {
+            match receiver.try_recv() {
+                Ok(request) => self.remember(&request),
+                Err(TryRecvError::Empty) => std::thread::sleep(REFUSAL_INTERVAL),
+                Err(TryRecvError::Disconnected) => self.is_ending = true,
+            }
+        }
+    }
+
+    /// Keeps the part of a request that must outlast an error.
+    fn remember(&mut self, request: &StoreRequest) {
+        self.is_closed |= matches!(request, StoreRequest::Close { .. });
+        self.is_ending |= matches!(request, StoreRequest::End { .. });
+        self.unsynced.extend(request.copy_for_retry());
+    }
+
+    fn reopen(&mut self) -> Result<(), SegmentError> {
+        self.journal = self.journal.reopen(self.config.journal_disk()?, self.config.node)?;
+        self.outbox = FeedbackOutbox::reopen(self.config.outbox_disk()?, self.config.outbox_bytes_max)?;
+        let repeated = Vec::from_iter(self.unsynced.iter().filter_map(StoreRequest::copy_for_retry));
+        for request in repeated {
+            self.handle_request(request)?;
+        }
+        self.journal.sync()?;
+        self.unsynced.clear();
+
+        *self.failure.lock() = None;
+        tracing::info!("feedback is accepted again");
+        Ok(())
+    }
+
     /// Runs until the end, or until an error, after which the state of the files is unknown.
-    fn run(mut self, mut receiver: mpsc::Receiver<StoreRequest>) -> Result<(), SegmentError> {
+    fn serve(&mut self, receiver: &mut mpsc::Receiver<StoreRequest>) -> Result<(), SegmentError> {
         let mut last_housekeeping = Instant::now();
         let mut last_counting = Instant::now();
         self.run_housekeeping()?;
@@ -310,6 +398,7 @@ impl<D: FileStore> Writer<D> {
             let mut next = Some(request);
             while let Some(request) = next.take() {
                 items += request.items();
+                self.remember(&request);
                 match request {
                     StoreRequest::End { reply } => end_reply = Some(reply),
                     request => replies.extend(self.handle_request(request)?),
@@ -321,6 +410,7 @@ impl<D: FileStore> Writer<D> {
 
             // Nothing is acknowledged before it is durable.
             self.journal.sync()?;
+            self.unsynced.clear();
             self.outbox.sync()?;
             replies.into_iter().for_each(|send_reply| send_reply());
 
@@ -446,16 +536,15 @@ impl<D: FileStore> Writer<D> {
                 defer_reply(reply, sizes)
             }
             StoreRequest::Close { reply } => {
-                self.is_closed = true;
                 self.count_requests()?;
                 defer_reply(reply, ())
             }
-            // `run` handles this request itself.
+            // `serve` handles this request itself.
             StoreRequest::End { .. } => None,
         })
     }
 
-    /// The outer error is a storage failure, which stops the thread. The inner one only refuses this request.
+    /// The outer error is a storage failure, after which the files are opened again. The inner one only refuses this request.
     fn take(
         &mut self,
         items: &[Feedback],
@@ -502,6 +591,17 @@ fn is_erased(feedback: &Feedback, erased: &ErasedRequests<'_>, model_id: Option<
 }
 
 impl StoreRequest {
+    /// Copies a request that has no reply. `Delivered` is left out: a reopened outbox delivers its items again.
+    fn copy_for_retry(&self) -> Option<Self> {
+        match *self {
+            Self::Committed { number } => Some(Self::Committed { number }),
+            Self::MarkGap { node } => Some(Self::MarkGap { node }),
+            Self::Forget { node } => Some(Self::Forget { node }),
+            Self::MarkRead { until } => Some(Self::MarkRead { until }),
+            _ => None,
+        }
+    }
+
     fn items(&self) -> usize {
         match self {
             Self::Take { items, .. } | Self::Put { items, .. } => items.len(),

@@ -28,13 +28,13 @@ const CREDITS_AT_ONCE: usize = 64;
 
 /// Reason why the credits could not be read.
 enum CreditReadError {
-    StoreEnded(FeedbackError),
+    Store(FeedbackError),
     NotNow(String),
 }
 
 impl From<FeedbackError> for CreditReadError {
     fn from(error: FeedbackError) -> Self {
-        Self::StoreEnded(error)
+        Self::Store(error)
     }
 }
 
@@ -49,20 +49,26 @@ pub(super) async fn run(
         return;
     }
 
-    let mut following = match store.following().await {
-        Ok(following) => following,
-        Err(error) => return tracing::debug!(%error, "cannot start tracking the rewards of other nodes"),
+    let mut following = loop {
+        match store.following().await {
+            Ok(following) => break following,
+            Err(_) if store.has_ended() => return,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        }
     };
     let mut last_read: Option<Instant> = None;
-    loop {
+    while !store.has_ended() {
         let is_new = |removed: &Predecessor| !following.taken_over_nodes.contains(&removed.node);
         let removed: Vec<_> = replicated.predecessors().into_iter().filter(is_new).collect();
-        if !removed.is_empty() || last_read.is_none_or(|at| at.elapsed() >= FOLLOW_INTERVAL) {
+        let is_due = !removed.is_empty() || last_read.is_none_or(|at| at.elapsed() >= FOLLOW_INTERVAL);
+        // A failing store has to keep each gap in memory, so it gets no new ones.
+        if is_due && !store.is_failing() {
             last_read = Some(Instant::now());
             match follow_and_take_over(&store, &*replicated, &mut following, &removed).await {
                 Ok(()) => {}
-                Err(CreditReadError::StoreEnded(error)) => {
-                    return tracing::debug!(%error, "stopped tracking the rewards of other nodes");
+                Err(CreditReadError::Store(error)) => {
+                    tracing::debug!(%error, "the rewards of other nodes wait for the store");
+                    last_read = None;
                 }
                 Err(CreditReadError::NotNow(reason)) => {
                     tracing::warn!(

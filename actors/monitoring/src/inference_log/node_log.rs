@@ -223,7 +223,7 @@ impl InferenceLog {
             report.unlogged_fields.extend(reported_journal.omissions.recent());
             report.failing_retention = reported_upkeep.problem();
             report.uncopied_log = reported_standing.problem.lock().clone();
-            report.feedback_failure = feedback_failure.get().cloned().unwrap_or_default();
+            report.feedback_failure = feedback_failure.lock().clone().unwrap_or_default();
         });
 
         let peers = cluster.peers.clone();

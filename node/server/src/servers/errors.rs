@@ -103,7 +103,9 @@ pub(super) fn feedback_http(error: &FeedbackError) -> (StatusCode, Option<Durati
     match error {
         FeedbackError::InvalidArgument(_) => (StatusCode::BAD_REQUEST, None),
         FeedbackError::Overloaded { retry_after, .. } => (StatusCode::TOO_MANY_REQUESTS, Some(*retry_after)),
-        FeedbackError::Unavailable(_) | FeedbackError::Behind => (StatusCode::SERVICE_UNAVAILABLE, None),
+        FeedbackError::Unavailable(_) | FeedbackError::Behind => {
+            (StatusCode::SERVICE_UNAVAILABLE, Some(Duration::from_secs(1)))
+        }
     }
 }
 
