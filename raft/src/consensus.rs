@@ -74,6 +74,11 @@ pub enum ProposeError {
     /// The command may or may not be carried out later. Retry with the same request id.
     #[error("the write was not confirmed within {0:?}; try again with the same request id")]
     TimedOut(Duration),
+    /// Like `TimedOut`, but waiting longer on this node would not help.
+    #[error(
+        "Raft has stopped on this node ({0}), so the write is not confirmed; try another node with the same request id"
+    )]
+    Stopped(String),
 }
 
 #[derive(Debug, thiserror::Error)]

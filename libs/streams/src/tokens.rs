@@ -35,7 +35,18 @@ pub(super) struct TokenProvider {
 #[derive(Deserialize)]
 struct TokenResponse {
     access_token: String,
-    expires_in: Option<u64>,
+    /// Seconds. Some providers send the number as a string.
+    expires_in: Option<serde_json::Value>,
+}
+
+impl TokenResponse {
+    fn lifetime(&self) -> Duration {
+        let seconds = self
+            .expires_in
+            .as_ref()
+            .and_then(|value| value.as_u64().or_else(|| value.as_str()?.parse().ok()));
+        seconds.map_or(DEFAULT_TOKEN_TTL, Duration::from_secs)
+    }
 }
 
 impl TokenProvider {
@@ -119,7 +130,7 @@ impl TokenProvider {
 
         // The parser's error may quote the token.
         let answer: TokenResponse = serde_json::from_str(&text).map_err(|_| "its response is not a token")?;
-        let duration = answer.expires_in.map_or(DEFAULT_TOKEN_TTL, Duration::from_secs);
+        let duration = answer.lifetime();
         let now = Timestamp::now().to_millis().unwrap_or_default();
         Ok(OAuthToken {
             token: answer.access_token,
@@ -132,6 +143,14 @@ impl TokenProvider {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lifetime_is_a_number_or_a_string() {
+        for (expires_in, seconds) in [("3599", 3599), (r#""3599""#, 3599), ("null", 300)] {
+            let text = format!(r#"{{"access_token": "t", "expires_in": {expires_in}}}"#);
+            assert_eq!(serde_json::from_str::<TokenResponse>(&text).unwrap().lifetime().as_secs(), seconds);
+        }
+    }
 
     #[test]
     fn extensions_are_refused_where_they_would_be_sent() {

@@ -79,6 +79,13 @@ pub(crate) async fn propose(
             TryResult::NotLeader(_) => reason = core.no_leader_reason(),
             TryResult::NotSent(cause) => reason = cause,
             TryResult::Unknown(cause) => {
+                // This call fails only if the Raft of this node has ended.
+                let check_timeout = time_until(deadline).unwrap_or_default().min(RETRY_DELAY_MAX);
+                if let Ok(Err(fatal)) =
+                    tokio::time::timeout(check_timeout, Box::pin(core.raft.is_initialized())).await
+                {
+                    return Err(ProposeError::Stopped(fatal.to_string()));
+                }
                 may_have_happened = true;
                 reason = cause;
             }

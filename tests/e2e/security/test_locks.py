@@ -426,6 +426,7 @@ class IdentityProvider(unittest.TestCase):
     def test_it_says_who_somebody_is_and_the_configuration_what_they_may_do(self):
         eventually("its keys are there", lambda: self.asked(self.token())[0] == 200)
         now = int(time.time())
+        self.assertEqual(self.asked(self.token(exp=now + 600.5))[0], 200)
         for said, token in {
             "has expired": self.token(exp=now - 3600),
             "it is not valid yet": self.token(nbf=now + 3600),

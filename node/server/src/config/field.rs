@@ -8,6 +8,7 @@ use std::time::Duration;
 use starling_resources::units::parse_bytes;
 
 use super::settings::Settings;
+use crate::servers::auth::jwt::parse_role;
 
 /// Selects the field of the settings that a value is written to.
 pub(crate) type SettingsField<T> = fn(&mut Settings) -> &mut T;
@@ -97,13 +98,7 @@ impl Field {
                 *slot(settings) = items(text).map(str::to_owned).collect();
             }
             Self::Map(slot) => {
-                let pairs: Result<BTreeMap<_, _>, String> = items(text)
-                    .map(|item| match item.split_once('=') {
-                        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-                        _ => Err(self.expected(item)),
-                    })
-                    .collect();
-                *slot(settings) = pairs?;
+                *slot(settings) = pairs(text).map_err(|item| self.expected(item))?;
             }
         }
         Ok(())
@@ -156,6 +151,42 @@ fn items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }
 
+/// Reads `NAME=VALUE` pairs. The error is the first item that is no pair.
+fn pairs(text: &str) -> Result<BTreeMap<String, String>, &str> {
+    let mut found = BTreeMap::new();
+    let mut rest = text.trim_start();
+    while !rest.is_empty() {
+        let directory_entry = directory_entry_len(rest);
+        let (item, after) = rest.split_at(directory_entry.or_else(|| rest.find(',')).unwrap_or(rest.len()));
+        let item = item.trim_end();
+        rest = after.strip_prefix(',').unwrap_or(after).trim_start();
+
+        match if directory_entry.is_some() { item.rsplit_once('=') } else { item.split_once('=') } {
+            Some((name, value)) if !name.is_empty() => drop(found.insert(name.to_owned(), value.to_owned())),
+            _ if item.is_empty() => {}
+            _ => return Err(item),
+        }
+    }
+    Ok(found)
+}
+
+/// Length of a leading entry of `jwt_roles` whose group has commas, such as `CN=ml,DC=example=deployer`. The role follows
+/// a second `=`, so `OU=admin` is still part of the group.
+fn directory_entry_len(text: &str) -> Option<usize> {
+    if !text.starts_with("CN=") {
+        return None;
+    }
+    let mut start = 0;
+    for part in text.split(',') {
+        let (name, role) = part.trim_end().rsplit_once('=').unwrap_or_default();
+        if name.contains('=') && parse_role(role).is_some() {
+            return Some(start + part.len());
+        }
+        start += part.len() + 1;
+    }
+    None
+}
+
 fn describe_toml(value: &toml::Value) -> String {
     match value {
         toml::Value::String(text) => format!("the string \"{text}\""),
@@ -165,5 +196,24 @@ fn describe_toml(value: &toml::Value) -> String {
         toml::Value::Datetime(_) => "a date".into(),
         toml::Value::Array(_) => "a list".into(),
         toml::Value::Table(_) => "a table".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_group_of_a_directory_may_have_commas() {
+        let found = pairs("staff=viewer,, CN=ml,OU=admin,DC=example=deployer ,CN=ops=admin,url=a=b").unwrap();
+        let found = Vec::from_iter(found.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        let expected = [
+            ("CN=ml,OU=admin,DC=example", "deployer"),
+            ("CN=ops", "admin"),
+            ("staff", "viewer"),
+            ("url", "a=b"),
+        ];
+        assert_eq!(found, expected);
+        assert_eq!(pairs("a=b,c"), Err("c"));
     }
 }

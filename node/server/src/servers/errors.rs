@@ -137,7 +137,7 @@ pub(super) fn propose_status(error: &ProposeError) -> Status {
     match error {
         ProposeError::Rejected(rejection) => rejection_status(rejection),
         ProposeError::Unavailable(_) => Status::unavailable(error.to_string()),
-        ProposeError::TimedOut(_) => Status::deadline_exceeded(error.to_string()),
+        ProposeError::TimedOut(_) | ProposeError::Stopped(_) => Status::deadline_exceeded(error.to_string()),
     }
 }
 

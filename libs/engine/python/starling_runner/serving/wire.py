@@ -38,7 +38,12 @@ class Wire:
     def __init__(self, socket_number, memory_number):
         self.socket = socket.socket(fileno=socket_number)
         self.frames = open(socket_number, "rb", buffering=1 << 16, closefd=False)
-        self.memory = mmap.mmap(memory_number, 0)
+        try:
+            self.memory = mmap.mmap(memory_number, 0)
+        except OSError as error:
+            raise SystemExit(
+                f"cannot map the model's shared memory, which takes 8 GiB of address space: {error}; raise `ulimit -v`"
+            ) from None
         # A child of the model would keep the socket open, and the node would not see its end.
         os.register_at_fork(after_in_child=self.socket.close)
         # A child that returns from `predict` would write its answer over that of a later request.

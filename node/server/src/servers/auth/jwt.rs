@@ -130,7 +130,7 @@ impl Provider {
         let keys = self.keys.load_full();
         let claims = self.check(token, &keys)?;
         let subject = claims.get("sub").and_then(|subject| subject.as_str());
-        let ends_at = claims.get("exp").and_then(|exp| exp.as_u64());
+        let ends_at = claims.get("exp").and_then(|exp| exp.as_f64()).map(|exp| exp as u64);
         let (subject, ends_at) = subject.zip(ends_at).ok_or(MISSING_CLAIM)?;
         let groups = self.groups_with_role(&claims, &teams);
         let principal = Principal::named(&format!("jwt:{subject}"));
