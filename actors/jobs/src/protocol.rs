@@ -71,6 +71,9 @@ pub struct WorkerRequest {
     /// The kind of device that the version asks for.
     #[serde(default)]
     pub device: DeviceKind,
+    /// The version's own `maxRunTime`, or 0. The node's default is too short for slow batch models.
+    #[serde(default)]
+    pub max_run_time_millis: u64,
     /// The inputs that requests get from lookups, and that a table must have itself.
     #[serde(default)]
     pub looked_up: LookedUpColumns,

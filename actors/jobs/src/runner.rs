@@ -188,6 +188,7 @@ impl JobRunner {
             looked_up: LookedUpColumns::from_model(&self.consensus.applied().state, &job.model),
             signature: version.map(|version| version.signature.clone()),
             device: settings.device,
+            max_run_time_millis: settings.max_run_time_millis,
             config: JobsConfig { python, ..config.clone() },
             log: None,
             begun: super::run::started_stream(resource),

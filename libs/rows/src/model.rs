@@ -124,6 +124,9 @@ pub enum RunFailure {
     /// The model refuses these rows, but may accept others.
     #[error("{0}")]
     Rows(String),
+    /// Like `Rows`, for a call that was ended at its time limit.
+    #[error("{0}")]
+    Late(String),
     /// The model fails for all rows.
     #[error("{0}")]
     Model(String),

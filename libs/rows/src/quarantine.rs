@@ -57,6 +57,8 @@ pub enum Cause {
     Input,
     #[error("the model refuses the row, or fails on it")]
     Model,
+    #[error("the model takes longer for the row than the version's maxRunTime")]
+    Late,
 }
 
 /// A row that could not be scored.

@@ -240,8 +240,11 @@ impl RowScorer {
                     Err(RunFailure::Rows(reason)) if count == 1 => {
                         self.reject(batch, remaining[from] as usize, None, Cause::Model, reason)?;
                     }
+                    Err(RunFailure::Late(reason)) if count == 1 => {
+                        self.reject(batch, remaining[from] as usize, None, Cause::Late, reason)?;
+                    }
                     // One of the rows is at fault. The halves are scored separately to find it.
-                    Err(RunFailure::Rows(_)) => {
+                    Err(RunFailure::Rows(_) | RunFailure::Late(_)) => {
                         let half = count / 2;
                         spans.push((from + half, count - half));
                         spans.push((from, half));
@@ -291,7 +294,7 @@ impl RowScorer {
             Ok(outputs) => {
                 Vec::from_iter(outputs.into_iter().map(|output| repeat_for_each_row(output, count)))
             }
-            Err(RunFailure::Rows(reason)) => return refused(reason),
+            Err(RunFailure::Rows(reason) | RunFailure::Late(reason)) => return refused(reason),
             Err(RunFailure::Model(reason)) => return Err(RowsError::Model(reason)),
         };
 

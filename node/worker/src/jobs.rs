@@ -380,7 +380,11 @@ async fn open_model(request: &WorkerRequest, threads: usize) -> Result<LocalScor
         let server = request.config.server.clone();
         let remote = Some(RemoteAccess { model, server, secret_file: None });
         match LocalScorer::open(
-            ModelFile { remote, ..ModelFile::at(&request.model) },
+            ModelFile {
+                remote,
+                max_run_time_millis: request.max_run_time_millis,
+                ..ModelFile::at(&request.model)
+            },
             runtime_options,
             threads,
         )

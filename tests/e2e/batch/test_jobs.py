@@ -5,6 +5,7 @@ import json
 import os
 import sqlite3
 import subprocess
+import sys
 import tempfile
 import unittest
 import unittest.mock
@@ -17,6 +18,7 @@ import numpy as np
 import onnx_file
 import pyarrow
 import pyarrow.parquet
+import pytest
 
 from node import MODELS, ROOT, Node, eventually
 from stores import Moto, Postgres, UnwellBucket, driver
@@ -340,6 +342,35 @@ class BadDays(unittest.TestCase):
         self.assertIn("reads X from a, b", first.run("describe", "job", "sums"))
         with self.assertRaisesRegex(AssertionError, "csv.decimal.* must be '.' or ','"):
             declare("sums", model="sums", csv={"decimal": ";"}, **places)
+
+    def serve_sleeper(self, name, seconds, rows):
+        """A model that sleeps for `seconds`, an expression of its column `x`, and a table for it."""
+        (folder / name).mkdir()
+        code = f'import time\nsample = {{"x": [1.0]}}\n\ndef predict(rows):\n    x = rows["x"]\n    time.sleep({seconds})\n    return x\n'
+        (folder / name / "model.py").write_text(code)
+        first.serve(name, "v1", folder / name, "--max-run-time", "500ms", "--max-batch", rows)
+        (folder / f"{name}.csv").write_text("id,x\n" + "".join(f"{row},{row + 1000}\n" for row in range(rows)))
+        return name, "--from", folder / f"{name}.csv"
+
+    @pytest.mark.long
+    def test_a_row_that_hangs_is_a_bad_row(self):
+        arguments = self.serve_sleeper("hanging", "10_000 if 1003 in x else 0", 4)
+        run(*arguments, "--to", f"{folder}/unhung/", "--max-errors", 1)
+        self.assertEqual(self.answers("unhung"), [0, 1, 2])
+        [bad] = [json.loads(line) for file in (folder / "unhung/_bad_rows").iterdir() for line in file.read_text().splitlines()]
+        self.assertIn("maxRunTime of 500ms", bad["reason"])
+        with self.assertRaisesRegex(AssertionError, "maxRunTime"):
+            first.run("run", *arguments, "--to", folder / "unhung.csv", "--trust-code")
+
+    @pytest.mark.long
+    def test_a_batch_may_take_ten_times_the_limit_also_on_busy_cores(self):
+        arguments = self.serve_sleeper("slow", "0.08 * sum(value >= 1000 for value in x)", 64)
+        for _ in os.sched_getaffinity(0):
+            busy = subprocess.Popen([sys.executable, "-c", "import time\nwhile time.process_time() < 15: pass"])
+            self.addCleanup(busy.wait)
+            self.addCleanup(busy.kill)
+        run(*arguments, "--to", f"{folder}/patient/")
+        self.assertEqual(self.answers("patient"), list(range(64)))
 
     def test_rows_that_kill_the_process_go_to_quarantine_and_all_others_are_scored(self):
         first.run("model", "push", "crashing", MODELS / "digits-crashing.onnx", "--label", "v1")

@@ -16,6 +16,7 @@ use starling_domain::Signature;
 use starling_domain::models::{DataType, OutputClasses, TensorSpec, VersionSettings};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 
+use super::call_watch::CallWatch;
 use super::session::{ModelSession, RunOutput};
 use super::session_options::SessionOptions;
 use super::session_pool::{Processes, SessionPool, processes_max};
@@ -74,9 +75,13 @@ pub struct LocalModel {
     /// See [`Self::left_out_notice`].
     left_out: Mutex<BTreeSet<String>>,
     stop: RunStop,
+    /// `None` if calls have no time limit.
+    call_watch: Option<Arc<CallWatch>>,
     sessions: SessionPool,
 }
 
+/// The error of a call that was ended for being late begins with this text.
+pub const LATE_CALL: &str = "the call took longer than the version's maxRunTime";
 const FIRST_RUN_TIME_MAX: Duration = Duration::from_mins(1);
 const LEFT_OUT_FIELDS_MAX: usize = 16;
 /// Maximum number of requests in one run. More requests gain nothing, and large inputs take memory.
@@ -209,8 +214,15 @@ impl LocalModel {
             warnings,
             left_out: Mutex::default(),
             stop: RunStop::new().map_err(|error| LoadError::Invalid(error.to_string()))?,
+            call_watch: None,
             sessions: SessionPool::new(idle, processes),
         })
+    }
+
+    /// Ends later calls that exceed this limit, which is extended for their rows.
+    pub fn limit_calls(&mut self, max_run_time: Duration) -> std::io::Result<()> {
+        self.call_watch = Some(CallWatch::start(max_run_time)?);
+        Ok(())
     }
 
     pub fn classes(&self) -> &[OutputClasses] {
@@ -494,17 +506,31 @@ impl LocalModel {
             Err(reason) => return Some(Err(RunError::Failed(reason.into()))),
         };
         session.fill(requests);
-        let ran = session.run(&self.stop);
+        let rows = requests.iter().map(|request| request.rows).sum::<usize>();
+        let (ran, is_late) = match &self.call_watch {
+            Some(watch) => watch.run(rows, |stop| session.run(stop)),
+            None => (session.run(&self.stop), false),
+        };
+        if is_late && let Some(watch) = &self.call_watch {
+            let reason = format!("{LATE_CALL} of {:?} and was ended", watch.limit);
+            let to_error = if self.sessions.give_back_late(session, rows) {
+                RunError::Invalid
+            } else {
+                RunError::Failed
+            };
+            // The call may have finished just before it was ended.
+            return Some(ran.map_err(|_| to_error(reason.into())));
+        }
+
         let part = session.latest_part();
         let runs_code = part.has_process() || (part.has_compiled_code() && !self.stop.has_ended());
         // If the model's code failed but its session is still usable (no `loss`), the code raised an exception.
         let has_raised = ran.is_err() && runs_code && session.loss().is_none();
-        let has_several_rows = requests.iter().map(|request| request.rows).sum::<usize>() > 1;
         let is_replaced = self.sessions.give_back(session);
         Some(match ran {
             // Batch scoring retries an `Invalid` run in halves. If even one row runs out of memory, the job fails.
             Err(error) if error.is_out_of_memory() => {
-                Err(if has_several_rows { RunError::Invalid(error.into_reason()) } else { error })
+                Err(if rows > 1 { RunError::Invalid(error.into_reason()) } else { error })
             }
             // An exception or a crash also becomes `Invalid`, so that halving finds the rows that cause it.
             Err(RunError::Failed(reason)) if has_raised || is_replaced => Err(RunError::Invalid(reason)),
@@ -515,7 +541,12 @@ impl LocalModel {
     /// Ends the current runs, and lets no others begin. If a process ends during a run, ONNX Runtime aborts
     /// it. Blocking, for a few seconds at most.
     pub fn stop(&self) {
-        self.sessions.stop(|| drop(self.stop.end()));
+        self.sessions.stop(|| {
+            drop(self.stop.end());
+            if let Some(watch) = &self.call_watch {
+                watch.stop();
+            }
+        });
     }
 }
 

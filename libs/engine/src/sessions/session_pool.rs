@@ -109,6 +109,19 @@ impl SessionPool {
         is_replaced
     }
 
+    /// Takes back a session whose call was ended for being late. Returns whether the search for the row may go on. Only
+    /// a single row counts as a crash, because a batch may just be slow.
+    pub(super) fn give_back_late(&self, session: ModelSession, rows: usize) -> bool {
+        // A process was killed with its call, even if its end is not visible yet.
+        let session = self.processes.is_none().then_some(session);
+        let mut sessions = self.sessions.lock();
+        sessions.busy -= 1;
+        sessions.consecutive_crashes += u32::from(rows <= 1);
+        sessions.idle.extend(session);
+        self.returned.notify_all();
+        !sessions.is_stopped && sessions.consecutive_crashes <= CONSECUTIVE_CRASHES_MAX
+    }
+
     /// Lets no other run begin, has `end_runs` end the current ones, and waits for them for a few seconds.
     pub(super) fn stop(&self, end_runs: impl FnOnce()) {
         let mut sessions = self.sessions.lock();

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -14,7 +15,7 @@ use starling_engine::bundle::{self, ModelKind};
 use starling_engine::devices::Device;
 use starling_engine::explanations::{Background, Explainer, FactorOptions};
 use starling_engine::outputs::output_classes::for_output;
-use starling_engine::sessions::local_model::{LocalModel, OutputColumn, TableInput};
+use starling_engine::sessions::local_model::{LATE_CALL, LocalModel, OutputColumn, TableInput};
 use starling_engine::tensor::input_rules::parameter_of;
 use starling_engine::tensor::written_parameters;
 use starling_engine::{EngineContext, EngineOptions, InferError, named_columns};
@@ -44,6 +45,8 @@ pub struct ModelFile {
     pub may_be_code: bool,
     /// Maximum number of rows in one call, instead of the version's setting.
     pub max_batch: Option<u32>,
+    /// The version's own `maxRunTime`. 0: calls have no limit.
+    pub max_run_time_millis: u64,
     /// How to reach a remote version's service. If `None`, a remote version is refused.
     pub remote: Option<RemoteAccess>,
 }
@@ -56,6 +59,7 @@ impl ModelFile {
             folder: None,
             may_be_code: true,
             max_batch: None,
+            max_run_time_millis: 0,
             remote: None,
         }
     }
@@ -293,6 +297,7 @@ fn table_input(Tensor { name, shape, raw, .. }: Tensor) -> TableInput {
 
 fn failure(error: InferError) -> RunFailure {
     match error {
+        InferError::RefusedByModel(reason) if reason.starts_with(LATE_CALL) => RunFailure::Late(reason),
         InferError::InvalidArgument(reason) | InferError::RefusedByModel(reason) => RunFailure::Rows(reason),
         other => RunFailure::Model(other.to_string()),
     }
@@ -303,7 +308,15 @@ fn open(
     runtime_options: EngineOptions,
     threads: usize,
 ) -> Result<LocalScorer, ScoringError> {
-    let ModelFile { name, path: file, folder: downloaded, may_be_code, max_batch, remote } = file;
+    let ModelFile {
+        name,
+        path: file,
+        folder: downloaded,
+        may_be_code,
+        max_batch,
+        max_run_time_millis,
+        remote,
+    } = file;
     if !file.exists() {
         return Err(ScoringError::Setup(format!("{name}: there is no such file")));
     }
@@ -340,8 +353,13 @@ fn open(
         Some(access) if kind == ModelKind::Remote => remote_calls::prepare(runtime, access, &path)?,
         _ => runtime,
     };
-    let model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
+    let mut model = LocalModel::open_with_max_batch(&runtime, &path, device, threads, max_batch)
         .map_err(|error| invalid(error.to_string()))?;
+    if max_run_time_millis > 0 {
+        model
+            .limit_calls(Duration::from_millis(max_run_time_millis))
+            .map_err(|error| invalid(error.to_string()))?;
+    }
     let signature = model.signature();
 
     let native = signature.native();

@@ -94,6 +94,7 @@ pub async fn download(
         folder: Some(folder),
         may_be_code: trusts_code,
         max_batch,
+        max_run_time_millis: header.max_run_time_ms,
     };
     load(file, options).await
 }

@@ -78,7 +78,7 @@ fn measure(
             let run_started = Instant::now();
             match models[index].run(inputs) {
                 Ok(_) => times[index].push(run_started.elapsed()),
-                Err(RunFailure::Rows(reason) | RunFailure::Model(reason)) => {
+                Err(RunFailure::Rows(reason) | RunFailure::Late(reason) | RunFailure::Model(reason)) => {
                     let is_candidate = index == 0;
                     if rows_are_from_user && is_candidate && !models[index].declines(row.clone()) {
                         return Err(format!("the model fails a row of --requests: {reason}"));

@@ -43,6 +43,7 @@ pub(crate) fn stream(
             sha256: version.digest.to_string(),
             size_bytes: version.size_bytes,
             max_memory_bytes: version.settings.max_memory_bytes.unwrap_or_default(),
+            max_run_time_ms: version.settings.max_run_time_millis,
             declared_rows: declared_rows(&version.settings).unwrap_or_default(),
             signature_json: serde_json::to_string(&version.signature).unwrap_or_default(),
             packages: version.packages.as_deref().map(str::to_owned),
