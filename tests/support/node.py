@@ -206,10 +206,14 @@ class Node:
         return self._process.poll()
 
     def log(self):
+        """The end of the log, for the message of a failure."""
+        return self.whole_log()[-4000:]
+
+    def whole_log(self):
         if not isinstance(self._log.name, str):
             return "its log is a pipe"
         self._log.flush()
-        return Path(self._log.name).read_text(errors="replace")[-4000:]
+        return Path(self._log.name).read_text(errors="replace")
 
     def begin_to_stop(self):
         """Asks it to end, and does not wait."""

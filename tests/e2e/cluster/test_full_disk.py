@@ -105,7 +105,7 @@ class FullDisk(unittest.TestCase):
 
         node.serve("large", "v1", model, "--instances", "4")
         assert_serving()
-        self.assertIn("read-only links", node.log())
+        self.assertIn("read-only links", node.whole_log())
         self.assertTrue((model / "0.bin").stat().st_mode & 0o200)
 
         Path(disk, "other").write_bytes(bytes(max(0, shutil.disk_usage(disk).free - (24 << 20))))
@@ -133,7 +133,7 @@ class FullDisk(unittest.TestCase):
             return node.post("/v1/feedback", {"decision": headers["x-starling-decision"], "value": 1})[0]
 
         leave_inodes(disk, 0)
-        eventually("the store stops", lambda: send_feedback() == 503 and "feedback cannot be kept" in node.log())
+        eventually("the store stops", lambda: send_feedback() == 503 and "feedback cannot be kept" in node.whole_log())
         eventually("it is a finding", lambda: "feedbackFailing" in node.run("status"))
         leave_inodes(disk, 1000)
         eventually("feedback is accepted", lambda: send_feedback() == 200)

@@ -163,7 +163,7 @@ class Replacements(Cluster):
             refused = removal.result()
         self.assertIn("has predictions that fit into no table", refused.stderr)
         aside.unlink()
-        eventually("it has started again", lambda: "it restarts" in old.log())
+        eventually("it has started again", lambda: "it restarts" in old.whole_log())
         eventually("it is back", lambda: self.ask(first) == (self.logged, ""))
         self.assert_removed_without_loss(self.remove(old, "--if-safe"))
 

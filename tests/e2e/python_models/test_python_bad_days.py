@@ -179,7 +179,7 @@ class BadDays(unittest.TestCase):
 
         def is_paused():
             self.assert_twice("pair")
-            return any("pair" in line and "delay" in line and "10s" in line for line in node.log().splitlines())
+            return any("pair" in line and "delay" in line and "10s" in line for line in node.whole_log().splitlines())
 
         eventually("the restarts pause", is_paused)
         outage.unlink()
@@ -293,7 +293,7 @@ class BrokenProcesses(unittest.TestCase):
         return int(answer["outputs"][0]["data"][0]) if status == 200 else None
 
     def is_logged(self, text):
-        return any(self.name in line and text in line for line in node.log().splitlines())
+        return any(self.name in line and text in line for line in node.whole_log().splitlines())
 
     def test_a_closed_socket_heals_without_probes_once_the_outage_ends(self):
         first = self.serve("socket")

@@ -47,7 +47,7 @@ class HashKey(unittest.TestCase):
         [key] = [window for window in windows if hmac.digest(window, b"ada", "sha256")[:16] == digest]
 
         texts = [node.run("events"), node.run("events", "-o", "json"), node.run("cluster", "status", "-o", "json")]
-        texts += [json.dumps(node.query("SELECT * FROM events")), node.log()]
+        texts += [json.dumps(node.query("SELECT * FROM events")), node.whole_log()]
         self.assertIn("HashKeySet", texts[1])
         forms = [key.hex(), base64.b64encode(key[:30]).decode(), base64.urlsafe_b64encode(key[:30]).decode()]
         forms.append(",".join(map(str, key)))
