@@ -34,7 +34,7 @@ pub(crate) fn test_model(name: &str) -> PathBuf {
     root.join("tests/models/testdata").join(format!("{name}.onnx"))
 }
 
-/// Runs requests one by one on a single dedicated instance, for half a second at most.
+/// Runs requests one by one on dedicated instances, for half a second at most.
 pub(crate) fn settings() -> wire::VersionSettings {
     wire::VersionSettings {
         batching: Some(wire::BatchingSettings { disabled: true, ..Default::default() }),
@@ -42,6 +42,11 @@ pub(crate) fn settings() -> wire::VersionSettings {
         mode: wire::InstanceMode::Dedicated.into(),
         ..Default::default()
     }
+}
+
+/// A version is given up only if none of its instances works.
+fn one_instance() -> wire::VersionSettings {
+    wire::VersionSettings { instances: 1, ..settings() }
 }
 
 pub(crate) async fn serve(
@@ -250,7 +255,7 @@ async fn a_push_explains_unbatched_requests_and_accepts_an_override() -> Result<
 async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_again() -> Result<()> {
     let config = ClusterConfig::patient().arg("--health-probe-interval", "200ms");
     let mut cluster = TestCluster::start(&site()?, config, 2).await?;
-    serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
+    serve(&mut cluster, HANGING, "slow_loop", one_instance()).await?;
     let first = cluster.node(0).grpc();
     let second = cluster.node(1).grpc();
     let client = InferClient::new(first)?;
@@ -292,7 +297,7 @@ async fn a_version_that_breaks_down_again_and_again_is_left_out_until_it_works_a
 async fn a_model_whose_only_copy_does_not_work_is_not_ready_and_its_node_is() -> Result<()> {
     let config = ClusterConfig::patient().arg("--health-probe-interval", "200ms");
     let mut cluster = TestCluster::start(&site()?, config, 1).await?;
-    serve(&mut cluster, HANGING, "slow_loop", settings()).await?;
+    serve(&mut cluster, HANGING, "slow_loop", one_instance()).await?;
     let grpc = cluster.node(0).grpc();
     let rest = cluster.node(0).rest();
     let metrics = cluster.node(0).metrics();
