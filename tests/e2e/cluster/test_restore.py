@@ -194,7 +194,7 @@ class Restore(unittest.TestCase):
     def test_the_backup_of_an_earlier_release_gets_a_key_for_its_hashes(self):
         with tarfile.open(ROOT / "tests/released/a7012d0.tar.xz") as archive:
             self.backup.write_bytes(archive.extractfile("backup.tar").read())
-        node = self.start("--restore", self.backup)
+        node = self.start("--restore", self.backup, "--restore-as", "copy")
         self.serve(node)
         self.predict(node, "ada")
         [logged] = node.query("SELECT kept.customer AS hash FROM sum")
