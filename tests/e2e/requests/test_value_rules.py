@@ -17,16 +17,16 @@ from node import Node
 
 ENTRY_POINTS = ("protocol_json", "plain_json", "predict", "table", "message", "lookup", "golden_sample")
 REFUSED = "-"
-# The type of the input, the value as JSON, and what the model gets from each entry point. NaN and the infinities are
-# all written as null.
+# The type of the input, the value as JSON, and what the model gets from each entry point. NaN is written as null, and
+# so are the infinities, except in a table.
 TABLE = """
 FP32   1.5      1.5   1.5   1.5   1.5   1.5   1.5   1.5
 FP32   true     1     1     1     1     1     1     1
 FP32   "1.5"    1.5   1.5   1.5   1.5   1.5   1.5   1.5
-FP32   "1e999"  -     -     -     null  null  -     -
+FP32   "1e999"  -     -     -     "Infinity" null  -     -
 FP32   "NaN"    null  null  null  null  null  null  null
 FP32   NaN      null  null  null  null  null  null  null
-FP32   Infinity null  null  null  null  null  null  null
+FP32   Infinity null  null  null  "Infinity" null  null  null
 FP32   null     null  null  null  null  null  -     null
 FP32   ""       null  null  null  null  null  -     null
 FP32   1e39     -     -     -     -     -     -     -
