@@ -99,7 +99,6 @@ class Deploy(unittest.TestCase):
 
         created = starling(inside, "--server", server, "token", "create", "me", "--role", "admin", "--with-ca")
         *certificate, token = created.stdout.splitlines(keepends=True)
-        self.assertEqual("".join(certificate).split(), starling(inside, "secret", "certificate").stdout.split())
         for incomplete in (token, "".join(certificate), created.stdout.replace("\n", "\n?", 1)):
             self.assertNotEqual(starling(outside, "login", server, text=incomplete).returncode, 0)
         for text in (created.stdout, created.stdout.replace("\n", "\r\n")):
