@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import starling_client as starling
 from starling_client import InvalidRequest, NotFound, PermissionDenied, StarlingError, Unavailable, transport
+from starling_client.errors import TooLarge
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -86,7 +87,8 @@ def test_an_unreachable_node_is_skipped_and_is_an_error_if_it_is_the_only_one(se
 @pytest.mark.parametrize(
     ("error", "statuses"),
     [
-        (InvalidRequest, [400, 413, 415, 422]),
+        (InvalidRequest, [400, 415, 422]),
+        (TooLarge, [413]),
         (PermissionDenied, [401, 403]),
         (NotFound, [404]),
         (Unavailable, [502, 504]),
