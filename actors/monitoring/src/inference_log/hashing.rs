@@ -116,7 +116,7 @@ impl Hasher {
     }
 
     /// The hash by which a click names a ranked item. Unless the rules hide the id's field, the id is in the same row.
-    /// Then the public key does, and clicks on lists from before the secret one still match.
+    /// The public key is then enough, and clicks on lists that were logged before the secret key still match.
     pub(super) fn item_key(&self, rules: &CaptureRules, id_field: &str, id: &[u8]) -> String {
         let is_hidden = names::is_match(&rules.drop, id_field) || names::is_match(&rules.hash, id_field);
         if is_hidden { self.hash(id) } else { encoded(&self.public, id) }

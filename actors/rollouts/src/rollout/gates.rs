@@ -51,9 +51,9 @@ pub struct GateResult {
     pub effect: GateEffect,
     /// The stable version has no traffic any more, so its earlier traffic was compared.
     pub uses_earlier_traffic: bool,
-    /// What the numbers count instead of errors, because the version has too many more of it than the stable one.
+    /// Set if the gate has failed on rejections or NaN beyond the stable version's. The numbers then count those.
     pub excess: Option<Excess>,
-    /// The output whose values that are not finite are among the numbers.
+    /// The output that has NaN or infinity, if the numbers include such responses.
     pub non_finite: Option<Affected>,
     /// Further findings for the gate's line.
     pub notes: Vec<String>,

@@ -18,13 +18,13 @@ use super::{CopyReport, STAMP, STANDING};
 use crate::inference_log::node_log::InferenceLogInner;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The copy of a running node is deleted if nothing has refreshed it for this long, plus two intervals.
+/// The copy of a running node is deleted if it has not been updated for this long, plus two intervals.
 const UNUSED_AFTER: Duration = Duration::from_hours(24);
 
 /// Selects the copies to delete, among those that can be fetched again from their nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Spare {
-    /// Those that nothing has refreshed for [`UNUSED_AFTER`].
+    /// Copies that have not been updated for [`UNUSED_AFTER`].
     Unused,
     /// All but the standing copies.
     FromQueries,
