@@ -99,6 +99,11 @@ class Deploy(unittest.TestCase):
 
         created = starling(inside, "--server", server, "token", "create", "me", "--role", "admin", "--with-ca")
         *certificate, token = created.stdout.splitlines(keepends=True)
+        # Each printing has another random signature.
+        identify = ["openssl", "x509", "-noout", "-subject", "-pubkey"]
+        printings = ("".join(certificate), starling(inside, "secret", "certificate").stdout)
+        printed, own = (subprocess.check_output(identify, input=text, text=True) for text in printings)
+        self.assertEqual(printed, own)
         for incomplete in (token, "".join(certificate), created.stdout.replace("\n", "\n?", 1)):
             self.assertNotEqual(starling(outside, "login", server, text=incomplete).returncode, 0)
         for text in (created.stdout, created.stdout.replace("\n", "\r\n")):
