@@ -13,6 +13,7 @@ pub mod distribution;
 pub mod drift;
 mod error;
 pub mod experiment;
+pub mod input_health;
 pub mod quality;
 mod quantity;
 mod root;

@@ -1,0 +1,133 @@
+//! The usual values of one input, as moving averages over its windows.
+
+use super::{MARKS, MINUTE_S, Mark};
+
+/// Windows that are only learned, before any is judged.
+const LEARNING_WINDOWS: u16 = 5;
+const MEMORY_S: f32 = (60 * MINUTE_S) as f32;
+const SHARE_LIMIT_MIN: f32 = 0.05;
+const ODDS_FACTOR: f32 = 10.0;
+/// An input is ordered if it rises, or falls, in a smaller share of its rows.
+const ORDERED_BELOW: f32 = 0.05;
+/// An input that repeats its value more often is never stuck.
+const REPEATS_MAX: f32 = 0.4;
+const LN_3: f32 = 1.098_612_3;
+const LN_50: f32 = 3.912_023;
+
+/// The counts of one input in one window, which has at most 200 rows.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Window {
+    pub rows: u8,
+    /// Indexed by [`Mark`].
+    pub marked: [u8; 5],
+    pub rises: u8,
+    pub falls: u8,
+    pub null_runs: u8,
+    pub has_negative: bool,
+    pub magnitudes: u8,
+    /// The logarithms of the magnitudes.
+    pub logarithm: Moments,
+}
+
+impl Window {
+    pub fn count(&self, mark: Mark) -> u8 {
+        self.marked[mark as usize]
+    }
+
+    fn share(&self, count: u8) -> f32 {
+        f32::from(count) / f32::from(self.rows)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Moments {
+    pub mean: f32,
+    pub variance: f32,
+}
+
+impl Moments {
+    /// Becomes the mixture in which `other` has this weight.
+    pub fn mix(&mut self, other: Self, weight: f32) {
+        let distance = other.mean - self.mean;
+        self.mean += weight * distance;
+        self.variance =
+            (1.0 - weight) * (self.variance + weight * distance * distance) + weight * other.variance;
+    }
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Baseline {
+    windows: u16,
+    windows_with_magnitudes: u16,
+    has_negative: bool,
+    logarithm: Moments,
+    /// Each mark's share of a window.
+    shares: [Moments; 5],
+    rises: f32,
+    falls: f32,
+    /// The share of rows that begin a run of nulls.
+    null_runs: f32,
+}
+
+impl Baseline {
+    pub fn learn(&mut self, window: &Window, length_s: u32) {
+        let weight_of = |number: u16| f32::max(1.0 / f32::from(number), length_s as f32 / MEMORY_S).min(1.0);
+        self.windows = self.windows.saturating_add(1);
+        for mark in MARKS {
+            // The first window had no baseline that its values could differ from.
+            let number = self.windows - u16::from(matches!(mark, Mark::High | Mark::Low | Mark::New));
+            if number > 0 {
+                let share = Moments { mean: window.share(window.count(mark)), variance: 0.0 };
+                self.shares[mark as usize].mix(share, weight_of(number));
+            }
+        }
+
+        let weight = weight_of(self.windows);
+        self.rises += weight * (window.share(window.rises) - self.rises);
+        self.falls += weight * (window.share(window.falls) - self.falls);
+        self.null_runs += weight * (window.share(window.null_runs) - self.null_runs);
+        self.has_negative |= window.has_negative;
+        if window.magnitudes > 0 {
+            self.windows_with_magnitudes = self.windows_with_magnitudes.saturating_add(1);
+            self.logarithm.mix(window.logarithm, weight_of(self.windows_with_magnitudes));
+        }
+    }
+
+    /// Constants, ids and times hardly ever rise, or hardly ever fall.
+    pub fn is_ordered(&self) -> bool {
+        self.rises.min(self.falls) < ORDERED_BELOW
+    }
+
+    pub fn can_be_stuck(&self) -> bool {
+        self.windows >= LEARNING_WINDOWS && self.shares[Mark::Stuck as usize].mean < REPEATS_MAX
+    }
+
+    /// The mark of a number whose magnitude has this logarithm.
+    pub fn mark_of(&self, logarithm: f32) -> Option<Mark> {
+        let Moments { mean, variance } = self.logarithm;
+        if self.windows_with_magnitudes == 0 || (logarithm - mean).abs() <= 2.0 * variance.sqrt() + LN_3 {
+            None
+        } else if logarithm > mean {
+            (!self.is_ordered() || logarithm > mean.max(0.0) + LN_50).then_some(Mark::High)
+        } else {
+            (!self.is_ordered() && !self.has_negative).then_some(Mark::Low)
+        }
+    }
+
+    /// The number of the window's rows with this mark beyond its limit. A usual run of nulls counts as one row.
+    pub fn excess(&self, window: &Window, mark: Mark) -> f32 {
+        let marked = window.count(mark);
+        let is_judged = mark != Mark::Stuck || (self.can_be_stuck() && marked == window.rows);
+        if self.windows < LEARNING_WINDOWS || !is_judged {
+            return 0.0;
+        }
+        let Moments { mean, variance } = self.shares[mark as usize];
+        let at_higher_odds = ODDS_FACTOR * mean / (1.0 + (ODDS_FACTOR - 1.0) * mean);
+        // The window in which an input gets stuck is learned, and its variance would hide the windows after it.
+        let deviation = if mark == Mark::Stuck { 0.0 } else { variance.sqrt() };
+        let limit = SHARE_LIMIT_MIN.max(at_higher_odds).max(mean + 4.0 * deviation);
+        let has_runs = mark == Mark::Null && self.null_runs > 0.0;
+        let run_length = if has_runs { (mean / self.null_runs).max(1.0) } else { 1.0 };
+        (f32::from(marked) - limit * f32::from(window.rows)).max(0.0) / run_length
+    }
+}

@@ -1,0 +1,236 @@
+//! Marks the values of one input, and decides when its finding starts and ends.
+
+use std::mem::{discriminant, replace, take};
+
+use super::baseline::{Baseline, Moments, Window};
+use super::{DAY_S, Finding, LEARNED_AFTER_S, MARKS, MINUTE_S, Mark, Value};
+
+/// This many windows in a row start a finding, or end it.
+const WINDOWS_IN_A_ROW: u8 = 3;
+const EXCESS_ROWS_MIN: f32 = 10.0;
+const WEEK_S: u32 = 7 * DAY_S;
+const ROUTINES_MAX: usize = 4;
+/// A routine may start this much earlier or later, and last this much longer.
+const ROUTINE_MARGIN_S: u32 = 30 * MINUTE_S;
+
+/// A set of 1,024 bits.
+type Hashes = [u64; 16];
+
+/// The texts that were seen. Ids fill the sets, and so are never new.
+#[derive(Debug, Default)]
+pub(super) struct Categories {
+    this_week: Hashes,
+    last_week: Hashes,
+    draft: Hashes,
+    week: u32,
+}
+
+impl Categories {
+    /// Adds a text to the draft, and returns whether it is new.
+    fn add(&mut self, hash: u32) -> bool {
+        let word = hash as usize / 64 % self.draft.len();
+        let bit = 1 << (hash % 64);
+        self.draft[word] |= bit;
+        (self.this_week[word] | self.last_week[word]) & bit == 0
+    }
+
+    fn accept_draft(&mut self, now_s: u32) {
+        if replace(&mut self.week, now_s / WEEK_S) != self.week {
+            self.last_week = take(&mut self.this_week);
+        }
+        self.this_week.iter_mut().zip(take(&mut self.draft)).for_each(|(known, seen)| *known |= seen);
+    }
+}
+
+/// A finding that has ended, and may come back at the same time of day.
+#[derive(Debug, Clone, Copy)]
+struct Routine {
+    mark: Mark,
+    since_s: u32,
+    length_s: u32,
+}
+
+impl Routine {
+    fn recurs_in(&self, mark: Mark, since_s: u32) -> bool {
+        let later_s = since_s.saturating_sub(self.since_s) + ROUTINE_MARGIN_S;
+        mark == self.mark
+            && (DAY_S..WEEK_S + DAY_S).contains(&later_s)
+            && later_s % DAY_S <= 2 * ROUTINE_MARGIN_S
+    }
+}
+
+/// The unusual windows since the last ordinary one.
+#[derive(Debug, Default)]
+struct Streak {
+    windows: u8,
+    since_s: u32,
+    /// Indexed by [`Mark`].
+    excess: [f32; 5],
+}
+
+/// The state of one input of one caller.
+#[derive(Debug, Default)]
+pub struct InputWatch {
+    baseline: Baseline,
+    /// The baseline with the streak's windows.
+    draft: Baseline,
+    categories: Option<Box<Categories>>,
+    previous: Option<Value>,
+    window: Window,
+    streak: Streak,
+    /// The ordinary windows in a row since the finding started.
+    ordinary_windows: u8,
+    finding: Option<Finding>,
+    routines: Vec<Routine>,
+}
+
+impl InputWatch {
+    pub fn finding(&self) -> Option<Finding> {
+        self.finding
+    }
+
+    pub(super) fn add(&mut self, value: Value) {
+        let previous = self.previous.replace(value);
+        let window = &mut self.window;
+        window.rows += 1;
+        let mark = match value {
+            Value::Null => {
+                window.null_runs += u8::from(previous != Some(Value::Null));
+                Some(Mark::Null)
+            }
+            Value::Number(number) if number.is_infinite() => Some(Mark::High),
+            Value::Number(number) if number != 0.0 => {
+                let logarithm = libm::log(number.abs()) as f32;
+                window.has_negative |= number < 0.0;
+                window.magnitudes += 1;
+                let weight = 1.0 / f32::from(window.magnitudes);
+                window.logarithm.mix(Moments { mean: logarithm, variance: 0.0 }, weight);
+                self.baseline.mark_of(logarithm)
+            }
+            Value::Text(hash) => {
+                let is_new = self.categories.get_or_insert_default().add(hash);
+                (is_new && !self.baseline.is_ordered()).then_some(Mark::New)
+            }
+            Value::Number(_) | Value::Other => None,
+        };
+        if let Some(mark) = mark {
+            window.marked[mark as usize] += 1;
+        }
+
+        if let Some(previous) = previous.filter(|previous| discriminant(previous) == discriminant(&value))
+            && let Some((before, now)) = rank(previous).zip(rank(value))
+        {
+            window.rises += u8::from(now > before);
+            window.falls += u8::from(now < before);
+            window.marked[Mark::Stuck as usize] += u8::from(previous == value);
+        }
+    }
+
+    /// Whether a varying input has had only one value in this window, other than 0 and the empty text.
+    pub(super) fn is_stuck_on_a_value(&self) -> bool {
+        let is_zero = self.previous.and_then(rank).is_none_or(|rank| rank == 0.0);
+        self.baseline.can_be_stuck() && self.is_constant() && !is_zero
+    }
+
+    /// The first row may differ from the last one of the window before.
+    pub(super) fn is_constant(&self) -> bool {
+        let window = &self.window;
+        window.count(Mark::Stuck) + 1 >= window.rows || window.count(Mark::Null) == window.rows
+    }
+
+    pub(super) fn skip_window(&mut self) {
+        self.window = Window::default();
+    }
+
+    pub(super) fn fall_silent(&mut self, since_s: u32) {
+        self.skip_window();
+        self.streak = Streak::default();
+        self.end_finding(since_s);
+    }
+
+    pub(super) fn close_window(&mut self, start_s: u32, now_s: u32) {
+        let window = take(&mut self.window);
+        if window.rows == 0 {
+            return;
+        }
+        let excess = MARKS.map(|mark| self.baseline.excess(&window, mark));
+        let unusual = largest(excess).filter(|mark| excess[*mark as usize] > 0.0);
+        if self.finding.is_some() {
+            return self.continue_finding(&window, unusual, now_s);
+        }
+
+        self.draft.learn(&window, now_s - start_s);
+        if unusual.is_none() {
+            self.baseline = self.draft;
+            self.streak = Streak::default();
+            self.categories.iter_mut().for_each(|categories| categories.accept_draft(now_s));
+            return;
+        }
+
+        let streak = &mut self.streak;
+        if streak.windows == 0 {
+            streak.since_s = start_s;
+        }
+        streak.windows = streak.windows.saturating_add(1);
+        streak.excess.iter_mut().zip(excess).for_each(|(sum, rows)| *sum += rows);
+        if streak.windows >= WINDOWS_IN_A_ROW
+            && let Some(mark) =
+                largest(streak.excess).filter(|it| streak.excess[*it as usize] >= EXCESS_ROWS_MIN)
+        {
+            let since_s = take(streak).since_s;
+            let routines = self.routines.iter().filter(|routine| routine.recurs_in(mark, since_s));
+            let routine_ends = routines.map(|routine| since_s + routine.length_s + ROUTINE_MARGIN_S);
+            let withheld_until_s = routine_ends.max().unwrap_or(0);
+            self.finding = Some(Finding {
+                mark,
+                since_s,
+                marked: window.count(mark),
+                rows: window.rows,
+                withheld_until_s,
+            });
+        }
+    }
+
+    /// `unusual` is the mark that makes the window unusual. Nothing is learned.
+    fn continue_finding(&mut self, window: &Window, unusual: Option<Mark>, now_s: u32) {
+        let Some(finding) = &mut self.finding else { return };
+        self.ordinary_windows += 1;
+        if let Some(mark) = unusual {
+            self.ordinary_windows = 0;
+            // The finding keeps its mark while that is unusual, so that its text does not go back and forth.
+            let mark = if self.baseline.excess(window, finding.mark) > 0.0 { finding.mark } else { mark };
+            *finding = Finding { mark, marked: window.count(mark), rows: window.rows, ..*finding };
+        }
+        if now_s - finding.since_s >= LEARNED_AFTER_S {
+            *self = Self::default();
+        } else if self.ordinary_windows >= WINDOWS_IN_A_ROW {
+            self.end_finding(now_s);
+        }
+    }
+
+    fn end_finding(&mut self, now_s: u32) {
+        let Some(Finding { mark, since_s, .. }) = self.finding.take() else { return };
+        self.ordinary_windows = 0;
+        self.draft = self.baseline;
+        self.categories.iter_mut().for_each(|categories| categories.draft = Hashes::default());
+        self.routines.retain(|routine| !routine.recurs_in(mark, since_s));
+        if self.routines.len() == ROUTINES_MAX {
+            self.routines.remove(0);
+        }
+        self.routines.push(Routine { mark, since_s, length_s: now_s.saturating_sub(since_s) });
+    }
+}
+
+/// The number by which a value is compared with the one before.
+fn rank(value: Value) -> Option<f64> {
+    match value {
+        Value::Number(number) => Some(number),
+        Value::Text(hash) => Some(hash.into()),
+        Value::Null | Value::Other => None,
+    }
+}
+
+/// The mark with the most rows. Among equals it is the first.
+fn largest(rows: [f32; 5]) -> Option<Mark> {
+    MARKS.into_iter().rev().max_by(|one, other| rows[*one as usize].total_cmp(&rows[*other as usize]))
+}

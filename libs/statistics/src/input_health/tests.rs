@@ -1,0 +1,244 @@
+//! Simulates healthy traffic and incidents from fixed seeds.
+
+use std::f64::consts::{PI, TAU};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::*;
+
+const HOUR_S: u32 = 60 * MINUTE_S;
+
+/// Draws the value of a request at a time.
+type Source = fn(&mut StdRng, f64) -> Value;
+
+fn uniform(rng: &mut StdRng) -> f64 {
+    1.0 - rng.random::<f64>()
+}
+
+fn normal(rng: &mut StdRng) -> f64 {
+    (-2.0 * uniform(rng).ln()).sqrt() * (TAU * uniform(rng)).cos()
+}
+
+fn lognormal(rng: &mut StdRng, sigma: f64) -> f64 {
+    (3.4 + sigma * normal(rng)).exp()
+}
+
+fn amount(rng: &mut StdRng, _: f64) -> Value {
+    Value::Number(lognormal(rng, 1.2))
+}
+
+fn cents(rng: &mut StdRng, _: f64) -> Value {
+    Value::Number(100.0 * lognormal(rng, 1.2))
+}
+
+fn null_in(share: f64, rng: &mut StdRng) -> Value {
+    if uniform(rng) < share { Value::Null } else { amount(rng, 0.0) }
+}
+
+fn text(number: f64) -> Value {
+    let mut hasher = DefaultHasher::new();
+    (number as u64).hash(&mut hasher);
+    Value::Text(hasher.finish() as u32)
+}
+
+/// The rank of a category, with a probability near 1 / rank.
+fn zipf(rng: &mut StdRng, categories: f64) -> f64 {
+    (categories + 1.0).powf(rng.random()).floor()
+}
+
+/// Goes from 0 at midnight to 1 at noon, and back.
+fn daylight(at_s: f64) -> f64 {
+    (1.0 - (TAU * at_s / f64::from(DAY_S)).cos()) / 2.0
+}
+
+fn hour(at_s: f64) -> f64 {
+    (at_s / 3_600.0).floor() % 24.0
+}
+
+const HEALTHY: [(&str, Source); 28] = [
+    ("lognormal 0.3", |rng, _| Value::Number(lognormal(rng, 0.3))),
+    ("lognormal 1.2", amount),
+    ("lognormal 2", |rng, _| Value::Number(lognormal(rng, 2.0))),
+    ("lognormal 3", |rng, _| Value::Number(lognormal(rng, 3.0))),
+    ("Pareto", |rng, _| Value::Number(1.0 / uniform(rng))),
+    ("Cauchy", |rng, _| Value::Number((PI * (uniform(rng) - 0.5)).tan())),
+    ("uniform", |rng, _| Value::Number(uniform(rng))),
+    ("zeros", |rng, at| if uniform(rng) < 0.95 { Value::Number(0.0) } else { amount(rng, at) }),
+    ("sentinels", |rng, at| if uniform(rng) < 0.03 { Value::Number(-99_999.0) } else { amount(rng, at) }),
+    ("rare flag", |rng, _| Value::Number(f64::from(uniform(rng) < 0.02))),
+    ("even flag", |rng, _| Value::Number(f64::from(uniform(rng) < 0.5))),
+    ("few nulls", |rng, _| null_in(0.02, rng)),
+    ("many nulls", |rng, _| null_in(0.3, rng)),
+    ("nulls by day", |rng, at| null_in(0.02 + 0.38 * daylight(at), rng)),
+    ("tenfold by day", |rng, at| Value::Number(lognormal(rng, 0.5) * 10_f64.powf(daylight(at)))),
+    ("temperature", |rng, at| Value::Number(12.0 * daylight(at) - 4.0 + 2.0 * normal(rng))),
+    ("id", |_, at| Value::Number(5e6 + (at * 2.0).floor())),
+    ("timestamp", |_, at| Value::Number(1.8e9 + at)),
+    ("hour", |_, at| Value::Number(hour(at))),
+    ("minute", |_, at| Value::Number((at / 60.0).floor() % 60.0)),
+    ("weekday", |_, at| Value::Number((at / 86_400.0 + 6.5).floor() % 7.0)),
+    ("sine of the hour", |_, at| Value::Number((TAU * hour(at) / 24.0).sin())),
+    ("dates in two zones", |rng, at| text(at / 86_400.0 + if uniform(rng) < 0.5 { 0.25 } else { 0.5 })),
+    ("5 categories", |rng, _| text(zipf(rng, 5.0))),
+    ("50 categories", |rng, _| text(zipf(rng, 50.0))),
+    ("1,000 categories", |rng, _| text(zipf(rng, 1_000.0))),
+    ("50,000 categories", |rng, _| text(zipf(rng, 50_000.0))),
+    ("UUIDs", |rng, _| Value::Text(rng.random())),
+];
+
+struct Simulation {
+    watch: CallerWatch,
+    rng: StdRng,
+    per_minute: u32,
+}
+
+impl Simulation {
+    fn new(inputs: usize, per_minute: u32, seed: u64) -> Self {
+        let inputs = (0..inputs).map(|_| InputWatch::default()).collect();
+        let watch = CallerWatch { inputs, ..CallerWatch::default() };
+        Self { watch, rng: StdRng::seed_from_u64(seed), per_minute }
+    }
+
+    /// Sends requests at even intervals. Returns each finding that was visible, with its input.
+    fn run(&mut self, time_s: Range<u32>, sources: &[Source]) -> Vec<(usize, Mark, u32)> {
+        let mut visible = Vec::new();
+        for number in 0..time_s.len() as u32 * self.per_minute / MINUTE_S {
+            let at_s = f64::from(time_s.start) + f64::from(number * MINUTE_S) / f64::from(self.per_minute);
+            self.advance(at_s as u32, &mut visible);
+            let row = Vec::from_iter(sources.iter().map(|source| source(&mut self.rng, at_s)));
+            self.watch.add(at_s as u32, &row);
+        }
+        self.advance(time_s.end, &mut visible);
+        visible
+    }
+
+    fn advance(&mut self, now_s: u32, visible: &mut Vec<(usize, Mark, u32)>) {
+        if !self.watch.advance(now_s) {
+            return;
+        }
+        for (index, input) in self.watch.inputs.iter().enumerate() {
+            if let Some(finding) = input.finding().filter(|it| it.withheld_until_s <= now_s)
+                && !visible.contains(&(index, finding.mark, finding.since_s))
+            {
+                visible.push((index, finding.mark, finding.since_s));
+            }
+        }
+    }
+
+    fn finding(&self) -> Option<Mark> {
+        self.watch.inputs[0].finding().map(|finding| finding.mark)
+    }
+}
+
+#[test]
+fn a_day_of_healthy_traffic_has_no_finding() {
+    for (seed, (name, source)) in (0..).zip(HEALTHY) {
+        for per_minute in [4, 20, 100] {
+            let start_s = 5 * HOUR_S;
+            let found = Simulation::new(1, per_minute, seed).run(start_s..start_s + DAY_S, &[source]);
+            assert_eq!(found, [], "{name} at {per_minute} a minute");
+        }
+    }
+}
+
+#[test]
+fn incidents_are_found_within_four_windows() {
+    let renamed: Source = |rng, _| text(Some(zipf(rng, 5.0)).filter(|rank| *rank > 1.0).unwrap_or(6.0));
+    let cents_in_a_fifth: Source =
+        |rng, at| if uniform(rng) < 0.2 { cents(rng, at) } else { amount(rng, at) };
+    let incidents: [(Source, Source, Mark, u32); 10] = [
+        (amount, cents, Mark::High, 98),
+        (HEALTHY[2].1, |rng, _| Value::Number(100.0 * lognormal(rng, 2.0)), Mark::High, 98),
+        (HEALTHY[17].1, |_, at| Value::Number(1_000.0 * (1.8e9 + at)), Mark::High, 98),
+        (cents, amount, Mark::Low, 98),
+        (HEALTHY[11].1, |_, _| Value::Null, Mark::Null, 100),
+        (HEALTHY[12].1, |_, _| Value::Null, Mark::Null, 66),
+        (amount, |_, _| Value::Number(30.0), Mark::Stuck, 93),
+        (HEALTHY[23].1, |_, _| text(1.0), Mark::Stuck, 93),
+        (HEALTHY[23].1, renamed, Mark::New, 99),
+        (amount, cents_in_a_fifth, Mark::High, 36),
+    ];
+    for (number, (healthy, broken, mark, percent_at_20)) in incidents.into_iter().enumerate() {
+        for (per_minute, percent) in [(20, percent_at_20), (100, 100)] {
+            let is_found = |seed: &u64| {
+                let start_s = [10, 120][*seed as usize % 2] * MINUTE_S;
+                let mut simulation = Simulation::new(1, per_minute, *seed);
+                assert_eq!(simulation.run(0..start_s, &[healthy]), []);
+                simulation.run(start_s..start_s + 4 * MINUTE_S, &[broken]);
+                simulation.finding() == Some(mark)
+            };
+            let found = (0..100).filter(is_found).count() as u32;
+            assert!(found + 10 >= percent, "incident {number} at {per_minute} a minute: {found}%");
+        }
+    }
+}
+
+#[test]
+fn a_nightly_burst_shows_on_the_first_night_and_when_it_lasts_longer() {
+    let burst: Source = |rng, at| null_in(if hour(at) == 3.0 { 0.9 } else { 0.02 }, rng);
+    let mut simulation = Simulation::new(1, 20, 1);
+    assert_eq!(simulation.run(0..3 * DAY_S + 3 * HOUR_S, &[burst]), [(0, Mark::Null, 3 * HOUR_S)]);
+    let start_s = 3 * DAY_S + 3 * HOUR_S;
+    assert_eq!(simulation.run(start_s..start_s + 90 * MINUTE_S, &[|_, _| Value::Null]), []);
+    let later = simulation.run(start_s + 90 * MINUTE_S..start_s + 2 * HOUR_S, &[|_, _| Value::Null]);
+    assert_eq!(later, [(0, Mark::Null, start_s)]);
+}
+
+#[test]
+fn an_incident_that_comes_back_within_minutes_is_no_routine() {
+    let mut simulation = Simulation::new(1, 20, 1);
+    for start_s in [0, 15 * MINUTE_S] {
+        simulation.run(start_s..start_s + 600, &[amount]);
+        assert_eq!(simulation.finding(), None);
+        assert_eq!(simulation.run(start_s + 600..start_s + 900, &[cents]), [(0, Mark::High, start_s + 600)]);
+    }
+}
+
+#[test]
+fn a_lasting_change_is_learned_after_a_day_and_its_repair_is_a_change_too() {
+    let mut simulation = Simulation::new(1, 20, 1);
+    simulation.run(0..HOUR_S, &[amount]);
+    assert_eq!(simulation.run(HOUR_S..DAY_S, &[cents]).len(), 1);
+    assert_eq!(simulation.finding(), Some(Mark::High));
+    simulation.run(DAY_S..DAY_S + 2 * HOUR_S, &[cents]);
+    assert_eq!(simulation.finding(), None);
+    simulation.run(DAY_S + 2 * HOUR_S..DAY_S + 3 * HOUR_S, &[amount]);
+    assert_eq!(simulation.finding(), Some(Mark::Low));
+}
+
+#[test]
+fn a_change_during_the_first_five_windows_is_learned() {
+    let mut simulation = Simulation::new(1, 20, 1);
+    simulation.run(0..2 * MINUTE_S, &[amount]);
+    assert_eq!(simulation.run(2 * MINUTE_S..HOUR_S, &[cents]), []);
+}
+
+#[test]
+fn the_finding_of_a_silent_caller_ends_and_its_baseline_stays() {
+    let mut simulation = Simulation::new(1, 20, 1);
+    simulation.run(0..HOUR_S, &[amount]);
+    assert_eq!(simulation.run(HOUR_S..2 * HOUR_S, &[cents]).len(), 1);
+    assert!(simulation.watch.advance(2 * HOUR_S + WINDOW_MAX_S + 1));
+    assert_eq!(simulation.finding(), None);
+    assert_eq!(simulation.run(5 * HOUR_S..6 * HOUR_S, &[cents]).len(), 1);
+}
+
+#[test]
+fn a_repeated_request_is_no_finding_but_inputs_that_fall_to_zero_are() {
+    let zero: Source = |_, _| Value::Number(0.0);
+    let repeated: [Source; 4] =
+        [|_, _| Value::Number(7e5), |_, _| Value::Number(8.0), zero, |_, _| Value::Null];
+    for (broken, count) in [(repeated, 0), ([zero, zero, amount, amount], 2)] {
+        let mut simulation = Simulation::new(4, 20, 1);
+        simulation.run(0..HOUR_S, &[amount as Source; 4]);
+        assert_eq!(simulation.run(HOUR_S..2 * HOUR_S, &broken).len(), count);
+    }
+}
+
+#[test]
+fn a_hundred_thousand_inputs_fit_into_64_mib() {
+    assert!(100_000 * (size_of::<InputWatch>() + size_of::<input::Categories>()) <= 64 << 20);
+}
