@@ -25,3 +25,4 @@ pub mod rows;
 mod run;
 pub mod serve;
 pub(crate) mod underived;
+pub mod wrong_input;

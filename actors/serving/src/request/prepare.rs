@@ -1,4 +1,4 @@
-//! The second stage: preprocessing, before the model runs. A request that is refused here is no error of any version.
+//! The second stage: preprocessing, before the model runs. A request that is refused here is at most wrong input.
 //! A stream job sends many messages, such as from Kafka, as the rows of one request. They may share one model run.
 
 use std::sync::Arc;

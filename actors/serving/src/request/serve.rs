@@ -187,10 +187,13 @@ impl Inference {
         let refused = |error: &InferError| inner.metrics.refused(error);
         let (mut permit, routed) =
             inner.route(&mut request, context, already_routed).await.inspect_err(refused)?;
-        let prepared = inner
-            .prepare(&mut request, context, &routed, &mut permit, fetched, json)
-            .await
-            .inspect_err(refused)?;
+        let prepared = match inner.prepare(&mut request, context, &routed, &mut permit, fetched, json).await {
+            Ok(prepared) => prepared,
+            Err(error) => {
+                Box::pin(inner.record_unprepared(*request, context, &routed, &error)).await;
+                return Err(error);
+            }
+        };
         let run = context.for_run(context.arrived + prepared.lookup_time(), &prepared.facts);
         let facts = RequestFacts { context, routed: &routed, prepared: &prepared, run: &run };
         let mut open = inner.open_record(&request, facts, prepared.lookup_record());

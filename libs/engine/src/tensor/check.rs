@@ -128,8 +128,20 @@ pub fn check(
     let mut raw_contents = request.raw_input_contents.into_iter();
     let mut by_index: Vec<Option<CheckedInput>> = signature.inputs.iter().map(|_| None).collect();
     let finder = signature.input_finder();
-    for input in request.inputs {
-        let (index, spec) = find_input(model, signature, &finder, &input.name)?;
+    let mut inputs = request.inputs.into_iter();
+    while let Some(input) = inputs.next() {
+        let (index, spec) = find_input(model, signature, &finder, &input.name).map_err(|unexpected| {
+            // The unexpected input is often a required one that the caller has renamed.
+            let later = NameFinder::new(inputs.as_slice(), |input| input.name.as_str());
+            let mut unsent = signature.inputs.iter().zip(&by_index).filter(|(_, sent)| sent.is_none());
+            match unsent.find(|(spec, _)| !spec.optional && !later.contains(&spec.name)) {
+                Some((spec, _)) => InferError::InvalidArgument(format!(
+                    "{unexpected}; the request lacks input '{}'",
+                    spec.name
+                )),
+                None => unexpected,
+            }
+        })?;
         if by_index[index].is_some() {
             return Err(InferError::InvalidArgument(format!(
                 "inference input '{}' for model '{model}' was sent twice",

@@ -2,6 +2,7 @@
 //! name the row, counted from 1, and the field.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 
 use starling_domain::models::DataType;
 use starling_proto::inference::model_infer_request::InferInputTensor;
@@ -166,15 +167,15 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     /// `on_field` gets the index of each entry's field.
     fn add_record(
         &mut self,
-        entries: impl Iterator<Item = (Cow<'j, str>, Json<'j>)>,
+        mut entries: impl Iterator<Item = (Cow<'j, str>, Json<'j>)>,
         mut on_field: impl FnMut(usize),
     ) -> Result<(), String> {
         let mut next = 0;
-        for (name, value) in entries {
+        while let Some((name, value)) = entries.next() {
             // Callers usually send the fields in the order of the signature.
             let index = match self.schema.fields.get(next) {
                 Some(field) if is_same(&field.name, &name) && next < self.schema.main.field_count => next,
-                _ => self.index_of(&name, Some(self.rows + 1))?,
+                _ => self.index_among(&name, Some(self.rows + 1), entries.by_ref().map(|(name, _)| name))?,
             };
             self.add_value(index, value)?;
             on_field(index);
@@ -189,7 +190,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let mut is_named = vec![false; self.fields.len()];
         for name in names.elements() {
             let name = name.as_str().ok_or("'columns' must be a list of strings")?;
-            let index = self.index_of(&name, None)?;
+            let index = self.index_among(&name, None, names.elements().filter_map(|name| name.as_str()))?;
             if std::mem::replace(&mut is_named[index], true) {
                 return Err(located(None, &name, "is in 'columns' twice"));
             }
@@ -235,7 +236,8 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
         if self.is_record(columns) {
             for (name, tensor) in columns.entries() {
-                self.add_tensor(self.index_of(&name, None)?, tensor)?;
+                let index = self.index_among(&name, None, columns.entries().map(|(name, _)| name))?;
+                self.add_tensor(index, tensor)?;
             }
         } else {
             self.add_tensor(self.only_field(columns)?, columns)?;
@@ -405,7 +407,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             // A column is either a list, whose cells have no row label, or an object whose keys are the row labels.
             let listed = column.elements().map(|value| (None, value));
             let cells = listed.chain(column.entries().map(|(row, value)| (Some(row), value)));
-            columns.push((self.index_of(&name, None)?, cells));
+            columns.push((self.index_among(&name, None, frame.entries().map(|(name, _)| name))?, cells));
         }
         loop {
             let mut cells: Vec<_> = columns.iter_mut().map(|(index, cells)| (*index, cells.next())).collect();
@@ -501,6 +503,31 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     fn index_of(&self, name: &str, row: Option<usize>) -> Result<usize, String> {
         self.find(name).ok_or_else(|| located(row, name, self.no_such_field(name)))
+    }
+
+    /// Like `index_of`, but the error also names a required field that is neither in this row nor among `others`. The
+    /// caller may have renamed it.
+    fn index_among(
+        &self,
+        name: &str,
+        row: Option<usize>,
+        others: impl Iterator<Item = Cow<'j, str>>,
+    ) -> Result<usize, String> {
+        self.index_of(name, row).map_err(|problem| {
+            let later = BTreeSet::from_iter(others.filter_map(|name| self.find(&name)));
+            let is_sent = |index: usize| {
+                later.contains(&index) || self.fields[index].as_ref().is_some_and(|it| it.rows > self.rows)
+            };
+            let mut unsent = self.schema.fields.iter().enumerate().filter(|(index, _)| !is_sent(*index));
+            match unsent.find(|(_, field)| field.presence == Presence::Required) {
+                Some((_, field))
+                    if !problem.contains(&format!("'{}'", field.name)) && !problem.ends_with('?') =>
+                {
+                    format!("{problem}; field '{}' is missing", field.name)
+                }
+                _ => problem,
+            }
+        })
     }
 
     /// Returns the index in `fields` for a name from the request, which may be spelled differently.

@@ -8,10 +8,11 @@ use std::time::Instant;
 
 use axum::Router;
 use axum::body::Body;
-use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version, header};
 use prometheus::IntCounter;
 use starling_control::automations::webhook;
 use starling_resources::tokens::Role;
+use starling_serving::Inference;
 use starling_serving::spans::{OpenSpan, SpanWork};
 use tokio::sync::futures::Notified;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +29,7 @@ use super::transport::answer_body::ResponseBody;
 use super::transport::large_messages::LargeMessageThreads;
 use super::transport::request_body::RequestBody;
 use super::transport::request_ids::{REQUEST_ID, RequestIds};
+use super::wrong_input::Sender;
 use super::{Node, Peer, grpc, rest};
 use crate::telemetry::Tracer;
 
@@ -81,6 +83,12 @@ pub(super) struct Caller<'a> {
     pub(super) request_id: &'a RequestId,
     /// The span of the request; `None` if it is not traced.
     pub(super) traced: Option<&'a Arc<OpenSpan>>,
+}
+
+impl Caller<'_> {
+    pub(super) fn sender<'a>(&'a self, inference: &'a Inference, headers: &'a HeaderMap) -> Sender<'a> {
+        Sender { inference, headers, auth: &self.auth, request_id: self.request_id.as_str() }
+    }
 }
 
 /// Id of a request, stored in its extensions. Log lines about the request contain it.

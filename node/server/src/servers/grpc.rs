@@ -49,6 +49,7 @@ use super::health::HealthService;
 use super::node::Starting;
 use super::transport::request_body::RequestBody;
 use super::transport::starling_headers;
+use super::wrong_input::Sender;
 use super::{Node, Peer, feedback, repository};
 
 /// Timeout for a prediction sent from the web UI.
@@ -203,11 +204,13 @@ impl InferenceService {
         let (metadata, extensions, request) = request.into_parts();
         let auth = auth(&extensions)?;
         let headers = metadata.into_headers();
-        let context = starling_headers::request_context(&headers, &request, auth).map_err(refused)?;
         let traced = extensions.get::<Arc<OpenSpan>>().map(Arc::as_ref);
         let request_id = extensions.get::<RequestId>().map_or("", RequestId::as_str);
-        let context = RequestContext { traced, request_id, as_sent: SentDetails::protocol_call(), ..context };
-        let mut answer = self.inference()?.predict(Box::new(request), &context).await.map_err(refused)?;
+        let inference = self.inference()?;
+        let sender = Sender { inference, headers: &headers, auth, request_id };
+        let context = sender.context(&request).await.map_err(refused)?;
+        let context = RequestContext { traced, as_sent: SentDetails::protocol_call(), ..context };
+        let mut answer = inference.predict(Box::new(request), &context).await.map_err(refused)?;
         let budget_check = match extensions.get::<Peer>() {
             Some(peer) => peer.unsent.check_budget(answer.response.encoded_len()),
             None => Ok(()),

@@ -17,6 +17,7 @@ mod removals;
 mod repository;
 pub mod rest;
 mod transport;
+mod wrong_input;
 
 use std::sync::Arc;
 

@@ -73,10 +73,9 @@ async fn predict(
     headers: &HeaderMap,
     caller: &Caller<'_>,
 ) -> Result<Response<ResponseBody>, InferError> {
-    let context = starling_headers::request_context(headers, &request, &caller.auth)?;
+    let context = caller.sender(inference, headers).context(&request).await?;
     let context = RequestContext {
         traced: caller.traced.map(Arc::as_ref),
-        request_id: caller.request_id.as_str(),
         as_sent: SentDetails::protocol_call(),
         ..context
     };

@@ -30,7 +30,7 @@ use crate::servers::auth::auth_context::AuthContext;
 use crate::servers::entry::RequestId;
 use crate::servers::errors::infer_status;
 use crate::servers::transport::answer_backpressure::{UnreadResponse, UnsentResponses};
-use crate::servers::transport::starling_headers;
+use crate::servers::wrong_input::Sender;
 use crate::servers::{Node, Peer, Security};
 
 /// Maximum number of requests of one stream that run or wait for their turn.
@@ -137,10 +137,12 @@ impl StreamCaller {
         Self { is_stream_job: true, ..self }
     }
 
-    fn context_of(&self, request: &ModelInferRequest) -> Result<RequestContext<'_>, InferError> {
-        let context = starling_headers::request_context(&self.headers, request, &self.auth)?;
+    async fn context_of(&self, request: &ModelInferRequest) -> Result<RequestContext<'_>, InferError> {
+        let Self { inference, headers, auth, .. } = self;
+        let context =
+            Sender { inference, headers, auth, request_id: self.request_id() }.context(request).await?;
         let wants_ranking = if self.is_stream_job { Some(false) } else { context.wants_ranking };
-        Ok(RequestContext { request_id: self.request_id(), wants_ranking, ..context })
+        Ok(RequestContext { wants_ranking, ..context })
     }
 
     pub(super) async fn answer(&self, request: ModelInferRequest) -> StreamResponse {
@@ -168,7 +170,7 @@ impl StreamCaller {
         request: ModelInferRequest,
         traced: Option<&OpenSpan>,
     ) -> Result<StreamResponse, InferError> {
-        let context = RequestContext { traced, ..self.context_of(&request)? };
+        let context = RequestContext { traced, ..self.context_of(&request).await? };
         self.hold_until_sent(self.inference.predict(Box::new(request), &context).await?)
     }
 
@@ -190,7 +192,7 @@ impl StreamCaller {
                 break;
             }
             set_routing_key(&mut frame.parameters, key);
-            contexts.push(self.context_of(&frame).map_err(|error| infer_status(&error))?);
+            contexts.push(self.context_of(&frame).await.map_err(|error| infer_status(&error))?);
         }
 
         // For rows that ran together, `decisions` has their prediction ids, and `defaults` the names of the features

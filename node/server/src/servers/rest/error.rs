@@ -38,7 +38,7 @@ impl RestError {
         Self { status, text: text.into(), retry_after: None, in_object: false, is_logged: false, reply: None }
     }
 
-    /// For a failed prediction. It is not logged again, because `Inference` has logged it with the model's name.
+    /// For a failed prediction. It is not counted or logged again, because `Inference` has logged it with the model's name.
     pub(super) fn from_prediction(error: InferError) -> Self {
         Self { is_logged: true, ..error.into() }
     }
@@ -71,7 +71,19 @@ impl RestError {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
-    #[cfg(test)]
+    /// Describes a refused body without quoting it. `None` for other errors, and for those of a prediction.
+    pub(super) fn summary_of_unread_body(&self) -> Option<&'static str> {
+        match self.status {
+            _ if self.is_logged => None,
+            StatusCode::BAD_REQUEST => Some("the request's body is invalid"),
+            StatusCode::PAYLOAD_TOO_LARGE => Some("the request's body is too large"),
+            StatusCode::UNSUPPORTED_MEDIA_TYPE | StatusCode::NOT_IMPLEMENTED => {
+                Some("the request's format is not supported")
+            }
+            _ => None,
+        }
+    }
+
     pub(super) fn text(&self) -> &str {
         &self.text
     }

@@ -67,7 +67,7 @@ where
     if let Some(target) = plain_prediction(&request) {
         let (head, body) = request.into_parts();
         let answer = predict(node, target, caller, &head, body).await;
-        return Ok(finish(answer, caller, &head.headers).await);
+        return Ok(finish(node, answer, caller, &head).await);
     }
     let path = match RowsPath::parse(request.uri().path()) {
         Some(path) if needs_no_router(&request) => path,
@@ -75,7 +75,7 @@ where
     };
     let (head, body) = request.into_parts();
     let answer = rows::predict(node, path, caller, &head, body).await;
-    Ok(finish(answer, caller, &head.headers).await)
+    Ok(finish(node, answer, caller, &head).await)
 }
 
 /// Handles a prediction that came through the router.
@@ -91,15 +91,36 @@ pub(super) async fn answer_routed(
     let traced = head.extensions.get::<Arc<OpenSpan>>();
     let caller = Caller { auth, peer: &peer, request_id: &request_id, traced };
     let answer = predict(&node, target, &caller, &head, body).await;
-    finish(answer, &caller, &head.headers).await.map(Body::new)
+    finish(&node, answer, &caller, &head).await.map(Body::new)
+}
+
+/// Counts and logs a request whose body was refused. `target` is called only then.
+pub(super) async fn record_unread_body(
+    node: &Node,
+    error: &RestError,
+    caller: &Caller<'_>,
+    headers: &HeaderMap,
+    target: impl FnOnce() -> Option<ModelPath>,
+) {
+    if let Some(summary) = error.summary_of_unread_body()
+        && let (Some(ModelPath { model, version }), Ok(running)) = (target(), node.running())
+    {
+        caller.sender(&running.inference, headers).record(&model, &version, summary, error.text()).await;
+    }
 }
 
 /// Writes an error as a response, and compresses the response if the client accepts that.
 pub(super) async fn finish(
+    node: &Node,
     answer: Result<Response<Bytes>, RestError>,
     caller: &Caller<'_>,
-    headers: &HeaderMap,
+    Parts { headers, uri, .. }: &Parts,
 ) -> Response<ResponseBody> {
+    if let Err(error) = &answer {
+        let path = uri.path();
+        let target = || ModelPath::from_prediction(path).or_else(|| Some(RowsPath::parse(path)?.target));
+        Box::pin(record_unread_body(node, error, caller, headers, target)).await;
+    }
     let answer = answer.unwrap_or_else(|error| {
         let request_id = caller.request_id.as_str();
         tracing::error_span!("request", request_id).in_scope(|| error.into_http_response())
@@ -200,12 +221,12 @@ pub(super) async fn run_inference(
     json: Option<JsonBody>,
 ) -> Result<Response<Bytes>, RestError> {
     let inference = &node.running()?.inference;
-    let context = starling_headers::request_context(headers, &request, &caller.auth)?;
+    let context =
+        caller.sender(inference, headers).context(&request).await.map_err(RestError::from_prediction)?;
     let traced = caller.traced.map(Arc::as_ref);
-    let request_id = caller.request_id.as_str();
     let as_sent = if json.is_some() { SentDetails::protocol_call() } else { form.as_sent() };
     let as_sent = SentDetails { wants_json: form.writes_json(&request), ..as_sent };
-    let context = RequestContext { traced, request_id, as_sent, ..context };
+    let context = RequestContext { traced, as_sent, ..context };
 
     // `reply` is the raw response of a remote service, `list` the order of ranked rows, and `account` the request's
     // timer. Dropping `copies` starts the mirrored requests to shadow versions.
@@ -251,7 +272,7 @@ pub(super) async fn run_inference(
         caller.peer.unsent.check_budget(encoded.body.len())?;
         Ok(encoded)
     });
-    let encoded = RequestTimer::close(account, encoded)?;
+    let encoded = RequestTimer::close(account, encoded).map_err(RestError::from_prediction)?;
     let mut response = Response::new(Bytes::from(encoded.body));
     *response.headers_mut() = answer_headers;
 

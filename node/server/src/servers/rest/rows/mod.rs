@@ -55,7 +55,7 @@ pub(super) async fn answer_routed(State(node): State<Arc<Node>>, mut request: Re
             let traced = head.extensions.get::<Arc<OpenSpan>>();
             let caller = Caller { auth, peer: &peer, request_id: &request_id, traced };
             let answer = predict(&node, path, &caller, &head, body).await;
-            finish(answer, &caller, &head.headers).await.map(Body::new)
+            finish(&node, answer, &caller, &head).await.map(Body::new)
         }
         None if method == Method::GET || method == Method::HEAD => models::retrieve.call(request, node).await,
         path => {

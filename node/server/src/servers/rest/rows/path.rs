@@ -18,7 +18,7 @@ pub(crate) enum Verb {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::servers::rest) struct RowsPath {
-    pub(super) target: ModelPath,
+    pub(in crate::servers::rest) target: ModelPath,
     pub(super) verb: Verb,
 }
 

@@ -21,7 +21,8 @@ use starling_tensors::bytes_elements;
 
 use self::texts_json::without_lone_surrogates;
 use super::error::RestError;
-use super::infer::{read_body, run_inference};
+use super::infer::{read_body, record_unread_body, run_inference};
+use super::target::ModelPath;
 use crate::servers::auth::auth_context::{AuthContext, ModelPatterns};
 use crate::servers::entry::{Caller, RequestId};
 use crate::servers::rest::response_format::ResponseFormat;
@@ -44,7 +45,13 @@ async fn answer<F: ResponseFormat>(
     let caller = Caller { auth, peer: &peer, request_id: &request_id, traced };
     let answer = async {
         let body = read_body(node, &head.headers, body).await?;
-        let (request, form) = read(node, &caller.auth.models, &without_lone_surrogates(&body))?;
+        let parsed = read(node, &caller.auth.models, &without_lone_surrogates(&body));
+        if let Err(error) = &parsed {
+            // The body names the model, so one that is no JSON cannot be counted.
+            let target = || Some(ModelPath { version: String::new(), ..serde_json::from_slice(&body).ok()? });
+            record_unread_body(node, error, &caller, &head.headers, target).await;
+        }
+        let (request, form) = parsed?;
         // Frees the memory early, because the model may run for a long time.
         drop(body);
         run_inference(node, Box::new(request), &caller, &head.headers, form, None).await
