@@ -18,6 +18,7 @@ use crate::explanations::ExplanationRegistry;
 use crate::fence::renewal::LeaseDeps;
 use crate::fence::{self, LeaseManager};
 use crate::inference_log::InferenceLogger;
+use crate::input_health::InputHealth;
 use crate::lookups::FeatureStores;
 use crate::machine;
 use crate::machine::version_usage::UsageReader;
@@ -111,6 +112,9 @@ impl Inference {
         let signature_mismatches = Arc::new(SignatureMismatches::register(registry).map_err(internal)?);
         let reported = Arc::clone(&signature_mismatches);
         reports.add_section(move |report| report.unlogged_fields.extend(reported.recent()));
+        let input_health = Arc::new(InputHealth::new());
+        let reported = Arc::clone(&input_health);
+        reports.add_section(move |report| report.bad_data = reported.findings());
 
         let inference_logger = Arc::new(InferenceLogger::default());
         let shadow_deps = ShadowDeps {
@@ -144,6 +148,7 @@ impl Inference {
             recent_decisions: RecentDecisions::new(config.decision_records, Arc::clone(&records) as _),
             records,
             signature_mismatches,
+            input_health,
             served_lists: ServedLists::register(registry).map_err(internal)?,
             local,
             forwarder,
@@ -397,6 +402,9 @@ impl InferenceInner {
         let local = Arc::clone(&self.local);
         let interval = self.config.health_probe_interval;
         self.tasks.supervise("health", move || health_monitor::run(Arc::clone(&local), interval));
+        let input_health = Arc::clone(&self.input_health);
+        let routing = Arc::clone(&self.routing);
+        self.tasks.supervise("bad data", move || Arc::clone(&input_health).run(Arc::clone(&routing)));
         let notified = Arc::clone(&self.reports.notified);
         self.tasks.supervise("webhook mark", move || Arc::clone(&notified).persist());
         let reports = Arc::clone(&self.reports);

@@ -150,7 +150,8 @@ fn too_large(rows: u64, bytes: u64, fitting_rows: u64) -> InferError {
     ))
 }
 
-fn with_commas(number: u64) -> String {
+/// Formats a count such as `2,000`.
+pub fn with_commas(number: u64) -> String {
     if number < 1_000 {
         number.to_string()
     } else {

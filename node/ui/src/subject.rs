@@ -46,6 +46,11 @@ pub(super) fn versions(finding: &Finding, model: &str) -> BTreeSet<String> {
     subjects(finding).iter().filter_map(label).collect()
 }
 
+/// The callers that a finding is about, without their model.
+pub(super) fn callers(finding: &Finding) -> impl Iterator<Item = String> {
+    subjects(finding).into_iter().filter_map(|subject| Some(subject.splitn(3, ' ').nth(2)?.to_owned()))
+}
+
 /// Describes the findings about the `offered` versions, to which a button would send traffic. `None` if there are none.
 pub(super) fn warning(findings: &[Finding], model: &str, offered: &[&str]) -> Option<String> {
     let line = |finding: &Finding| {

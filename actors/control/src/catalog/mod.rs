@@ -102,7 +102,13 @@ mod tests {
             let per = signal.per()[0];
             if !matches!(
                 per,
-                Per::Cluster | Per::Node | Per::Model | Per::Version | Per::Segment | Per::Rollout
+                Per::Cluster
+                    | Per::Node
+                    | Per::Model
+                    | Per::Version
+                    | Per::Segment
+                    | Per::Caller
+                    | Per::Rollout
             ) {
                 let kind = find_kind(per.name()).unwrap();
                 assert_eq!(format!("{per:?}"), kind.name);

@@ -149,6 +149,7 @@ fn command_for(signal: Signal, subject: &ObjectRef) -> String {
         _ if matches!(signal, Signal::QualityFailing | Signal::NonFiniteRatio) => {
             format!("starling quality {name}")
         }
+        ObjectRef::Caller { model, .. } => format!("starling describe model {model}"),
         ObjectRef::Rollout(_) => format!("starling rollout status {name}"),
         ObjectRef::Node(_) if signal != Signal::NodeDown => format!("starling logs --node {name}"),
         _ => format!("starling describe {subject}"),
@@ -239,7 +240,7 @@ mod tests {
 
     #[test]
     fn each_has_its_line_and_the_command_that_shows_more() {
-        assert_eq!(built_in_conditions().len(), 20);
+        assert_eq!(built_in_conditions().len(), 21);
         let mut cluster = TestState::default();
         cluster.register("digits");
         let here = cluster.join().get();

@@ -29,8 +29,10 @@ pub(super) fn gap(condition: &AlertCondition, state: &State) -> Option<CoverageG
         // A lookup by name comes first, because matching thousands of alerts against all subjects is slow.
         let matches_model = match condition.per {
             Per::Model | Per::Version => state.models.get(only).is_some(),
-            // The state does not list segments, so only the model can be checked.
-            Per::Segment => state.models.iter().any(|model| condition.covers_model(model.name.as_str())),
+            // The state does not list segments and callers, so only the model can be checked.
+            Per::Segment | Per::Caller => {
+                state.models.iter().any(|model| condition.covers_model(model.name.as_str()))
+            }
             _ => false,
         };
         if !matches_model && !names(state, condition.per).any(|name| condition.applies_to(&name)) {
@@ -89,6 +91,11 @@ pub fn matches_nothing(silence: &Silence, state: &State) -> Option<String> {
         if is_per_segment && (only.contains('=') || only.starts_with("segment ")) {
             return true;
         }
+        if condition.per == Per::Caller {
+            let named = silence.only_name().and_then(|name| name.split(' ').next()).unwrap_or_default();
+            return names(state, Per::Model)
+                .any(|model| condition.covers_model(&model) && matches_pattern(named, &model));
+        }
         let kind = if is_per_segment { Per::Version.name() } else { condition.per.name() };
         names(state, condition.per)
             .any(|name| condition.applies_to(&name) && silence.is_for(&format!("{kind} {name}")))
@@ -102,7 +109,7 @@ fn names(state: &State, per: Per) -> Names<'_> {
     match per {
         Per::Cluster => Box::new([Cow::from("all")].into_iter()),
         Per::Node => Box::new(state.members.iter().map(|member| member.node_id.to_string().into())),
-        Per::Model => Box::new(state.models.iter().map(|model| model.name.as_str().into())),
+        Per::Model | Per::Caller => Box::new(state.models.iter().map(|model| model.name.as_str().into())),
         Per::Version | Per::Segment => Box::new(state.models.iter().flat_map(|model| {
             model.versions.values().map(move |version| format!("{} {}", model.name, version.label).into())
         })),

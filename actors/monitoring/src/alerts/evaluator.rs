@@ -339,7 +339,10 @@ impl ConditionReadings {
         match &condition.only {
             // The pattern names exactly one subject, so a binary search finds it. A scan would be slow with thousands
             // of alerts and models.
-            Some(only) if !only.contains('*') && !matches!(condition.per, Per::Version | Per::Segment) => {
+            Some(only)
+                if !only.contains('*')
+                    && !matches!(condition.per, Per::Version | Per::Segment | Per::Caller) =>
+            {
                 let kind = all.first().map(|reading| reading.subject.kind()).unwrap_or_default();
                 let about = format!("{kind} {only}");
                 all.binary_search_by(|reading| (*reading.about).cmp(&about)).into_iter().collect()

@@ -43,8 +43,9 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 pub use silence::Silence;
 use starling_connectors::contacts::message::Severity;
-use starling_domain::{Resource, ResourceName, State};
-use starling_resources::duration::ManifestDuration;
+use starling_domain::codec::FEATURE_LEVEL_MIN;
+use starling_domain::{FeatureLevel, Resource, ResourceName, State};
+use starling_resources::duration::{ManifestDuration, rounded};
 use starling_resources::signals::Per;
 pub use starling_resources::signals::{ObjectRef, Signal, Unit};
 use starling_resources::{FieldError, Kind, Subject};
@@ -52,6 +53,7 @@ pub use values::values;
 
 use self::episode::{AlertState, Episode};
 
+const BAD_DATA_SINCE: FeatureLevel = FeatureLevel::new(21);
 const CONTACTS_MAX: usize = 10;
 const RUNBOOK_CHARACTERS_MAX: usize = 1_000;
 const DEFAULT_REPEAT: Duration = Duration::from_hours(4);
@@ -90,7 +92,8 @@ impl Alert {
 /// Another kind (`node 3`) or a wildcard (`digits-*`) gives `None`. If the field contains a segment value such as
 /// `country=DE`, the first word of the name is always taken as the model.
 fn model_in(only: &str) -> Option<&str> {
-    let after_kind = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
+    let after_kind =
+        ["model ", "version ", "segment ", "caller "].iter().find_map(|kind| only.strip_prefix(kind));
     let name = after_kind.unwrap_or(only).split(' ').next()?;
     let other_kinds =
         [Per::Node, Per::Rollout, Per::Contact, Per::Job, Per::Token, Per::Automation, Per::Lookup];
@@ -125,11 +128,16 @@ impl Kind for Alert {
         Ok(())
     }
 
+    fn needs(&self) -> FeatureLevel {
+        let is_new = self.when.read().is_ok_and(|condition| condition.signal == Signal::BadData);
+        if is_new { BAD_DATA_SINCE } else { FEATURE_LEVEL_MIN }
+    }
+
     /// The object on which permissions are checked: the model to which the alert is limited, if there is one.
     fn subject(_: &str, spec: Option<Self>, _: &State) -> Subject {
         let condition = spec.and_then(|alert| alert.when.read().ok());
         let model_condition =
-            condition.filter(|it| matches!(it.per, Per::Model | Per::Version | Per::Segment));
+            condition.filter(|it| matches!(it.per, Per::Model | Per::Version | Per::Segment | Per::Caller));
         model_condition.and_then(|it| model_in(&it.only?).map(Subject::model)).unwrap_or(Subject::AnyModel)
     }
 

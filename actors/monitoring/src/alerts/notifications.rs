@@ -213,7 +213,7 @@ fn message(
 }
 
 /// Returns the message labels that identify a subject, such as `model: digits` for `model digits`. A version also gets
-/// a `version` label, and a segment gets `version` and `segment` labels.
+/// a `version` label, a segment `version` and `segment` labels, and a caller a `caller` label.
 fn subject_labels(about: &str) -> BTreeMap<&'static str, String> {
     const LABELED_KINDS: [&str; 7] = ["node", "model", "rollout", "contact", "job", "lookup", "token"];
     match about.parse() {
@@ -225,6 +225,9 @@ fn subject_labels(about: &str) -> BTreeMap<&'static str, String> {
             ("version", label.to_string()),
             ("segment", segment.to_string()),
         ]),
+        Ok(ObjectRef::Caller { model, caller }) => {
+            BTreeMap::from([("model", model.to_string()), ("caller", caller.to_string())])
+        }
         Ok(other) => LABELED_KINDS
             .into_iter()
             .filter(|kind| *kind == other.kind())

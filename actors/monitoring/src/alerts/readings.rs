@@ -13,7 +13,7 @@ use starling_raft::health::{ClusterHealth, NodeProblem};
 use starling_resources::KindInfo;
 use starling_resources::signals::usage::ClusterUsage;
 use starling_resources::signals::waiting_rollouts::reported;
-use starling_resources::signals::{ClusterView, ObjectRef, Per, Reading, Signal, describe_window};
+use starling_resources::signals::{ClusterView, ObjectRef, Per, Reading, Signal, bad_data, describe_window};
 use starling_serving::placement::absence::Absence;
 use starling_serving::placement::readiness_view::ReadinessView;
 use starling_serving::traffic::windows::WindowCounts;
@@ -141,6 +141,10 @@ impl<'a> EvaluationContext<'a> {
         } else if signal.is_quality_metric() {
             let name = custom.as_ref().map_or_else(|| signal.name(), CustomMetricName::as_str);
             quality::readings(&self.cluster(), name, per, over, self.with_monitored)
+        } else if signal == Signal::BadData {
+            // A new leader must not resolve an alert before the node with the finding has reported to it.
+            let is_complete = self.live_reports().count() >= self.live.len();
+            Readings { all: bad_data::readings(&self.cluster(), |_| true), is_complete }
         } else if signal.is_usage()
             && let Some(loaded) = self.loaded
         {

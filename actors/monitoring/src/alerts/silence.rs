@@ -63,7 +63,7 @@ impl Silence {
     /// Returns `only` without the kind that it may begin with, such as `digits v2` for `version digits v2`.
     pub fn only_name(&self) -> Option<&str> {
         let only = self.only.as_deref()?;
-        let kinds = ["model ", "version ", "segment ", "job ", "rollout "];
+        let kinds = ["model ", "version ", "segment ", "caller ", "job ", "rollout "];
         Some(kinds.iter().find_map(|kind| only.strip_prefix(kind)).unwrap_or(only))
     }
 
@@ -80,10 +80,11 @@ impl Silence {
 }
 
 /// Whether `only` names a segment, which is the set of a version's predictions that share a field value. The segment
-/// follows the model and the version, as in `claims v1 clinic=north` and `claims * *north`.
+/// follows the model and the version, as in `claims v1 clinic=north` and `claims * *north`. A caller, as in
+/// `claims token:app`, is as private as a segment.
 fn names_segment(only: &str) -> bool {
     let name = ["model ", "version ", "segment "].iter().find_map(|kind| only.strip_prefix(kind));
-    only.contains('=') || name.unwrap_or(only).split(' ').count() > 2
+    only.contains(['=', ':', '/']) || name.unwrap_or(only).split(' ').count() > 2
 }
 
 impl Monitored for Silence {

@@ -1,6 +1,7 @@
 //! Signals: the numeric and boolean metrics that alerts, `starling status` and `/metrics` use, each under one
 //! name.
 
+pub mod bad_data;
 mod monitored;
 mod object_ref;
 pub mod usage;
@@ -42,6 +43,8 @@ pub enum Signal {
     GpuMemory,
     /// Predictions of the last five minutes that are missing from the inference log.
     Unrecorded,
+    /// A caller's requests are refused, get NaN or become dead letters, or the values of an input have suddenly changed.
+    BadData,
     /// The share of a model's inputs and outputs that have drifted.
     Drift,
     /// The factor by which the share of a predicted class, or a mean score, has changed beyond chance. 1 means no change.
@@ -181,6 +184,8 @@ pub enum Per {
     Version,
     /// Each version, and each of its segments that the model's `quality` names.
     Segment,
+    /// Each caller of each model: a token, a stream or a program.
+    Caller,
     /// Each rollout.
     Rollout,
     /// Each contact.
@@ -204,6 +209,7 @@ impl Per {
             Self::Model => "model",
             Self::Version => "version",
             Self::Segment => "segment",
+            Self::Caller => "caller",
             Self::Rollout => "rollout",
             Self::Contact => "contact",
             Self::Job => "job",
@@ -216,7 +222,7 @@ impl Per {
 
 impl Signal {
     /// All signals, in the order in which they are shown.
-    pub const ALL: [Self; 58] = [
+    pub const ALL: [Self; 59] = [
         Self::NodeDown,
         Self::DiskFree,
         Self::Memory,
@@ -226,6 +232,7 @@ impl Signal {
         Self::GpuMemory,
         Self::ClockSkew,
         Self::Unrecorded,
+        Self::BadData,
         Self::Drift,
         Self::PredictionDrift,
         Self::Auc,
@@ -288,6 +295,7 @@ impl Signal {
             Self::GpuMemory => "gpuMemory",
             Self::ClockSkew => "clockSkew",
             Self::Unrecorded => "unrecorded",
+            Self::BadData => "badData",
             Self::Drift => "drift",
             Self::PredictionDrift => "predictionDrift",
             Self::Auc => "auc",
@@ -356,7 +364,7 @@ impl Signal {
                 Unit::Number
             }
             Self::LabelCoverage | Self::NonFiniteRatio => Unit::Ratio,
-            Self::QualityFailing => Unit::Fact,
+            Self::QualityFailing | Self::BadData => Unit::Fact,
             Self::LookupFailing => Unit::Fact,
             Self::LookupMissRatio => Unit::Ratio,
             Self::LookupLatencyP99 => Unit::Time,
@@ -378,6 +386,7 @@ impl Signal {
             Self::NodesWanted => &[Per::Cluster],
             Self::Drift | Self::PredictionDrift => &[Per::Model],
             Self::QualityFailing => &[Per::Model],
+            Self::BadData => &[Per::Caller],
             _ if self.is_quality_metric() => &[Per::Segment, Per::Version],
             Self::VersionNotServed | Self::NonFiniteRatio => &[Per::Version],
             Self::VersionCpu | Self::VersionMemory => &[Per::Version, Per::Model],
@@ -417,7 +426,7 @@ impl Signal {
 
     /// Whether the values reveal a model's data, so that only callers with access to the model may see them.
     pub fn is_model_data(self) -> bool {
-        self.is_drift() || self.is_quality_metric() || self.is_usage()
+        self.is_drift() || self.is_quality_metric() || self.is_usage() || self == Self::BadData
     }
 
     /// Whether the signal is the CPU or memory of versions.

@@ -27,6 +27,11 @@ pub enum ObjectRef {
         label: Arc<str>,
         segment: Arc<str>,
     },
+    /// `caller` looks like `token:mobile` or `anonymous/okhttp`.
+    Caller {
+        model: Arc<str>,
+        caller: Arc<str>,
+    },
     Rollout(Arc<str>),
     /// `kind` is in lower case, such as `job`.
     Resource {
@@ -64,6 +69,7 @@ impl ObjectRef {
             Self::Model(_) => "model",
             Self::Version { .. } => "version",
             Self::Segment { .. } => "segment",
+            Self::Caller { .. } => "caller",
             Self::Rollout(_) => "rollout",
             Self::Resource { kind, .. } => kind,
         }
@@ -78,13 +84,17 @@ impl ObjectRef {
             Self::Model(name) | Self::Rollout(name) | Self::Resource { name, .. } => name.to_string(),
             Self::Version { model, label } => format!("{model} {label}"),
             Self::Segment { model, label, segment } => format!("{model} {label} {segment}"),
+            Self::Caller { model, caller } => format!("{model} {caller}"),
         }
     }
 
-    /// The model's name, if this is a model, a version or a segment.
+    /// The model's name, if this is a model, a version, a segment or a caller.
     pub fn model_name(&self) -> Option<&str> {
         match self {
-            Self::Model(model) | Self::Version { model, .. } | Self::Segment { model, .. } => Some(model),
+            Self::Model(model)
+            | Self::Version { model, .. }
+            | Self::Segment { model, .. }
+            | Self::Caller { model, .. } => Some(model),
             _ => None,
         }
     }
@@ -136,6 +146,10 @@ impl FromStr for ObjectRef {
                 let (label, segment) = rest.split_once(' ').ok_or(InvalidObjectRef)?;
                 Self::Segment { model: model.into(), label: label.into(), segment: segment.into() }
             }
+            ("caller", name) => {
+                let (model, caller) = name.split_once(' ').ok_or(InvalidObjectRef)?;
+                Self::Caller { model: model.into(), caller: caller.into() }
+            }
             ("rollout", name) => Self::rollout(name),
             (kind, name) => Self::resource(kind, name),
         })
@@ -161,6 +175,7 @@ mod tests {
             ("model eta", ObjectRef::model("eta")),
             ("version eta v5", ObjectRef::version("eta", "v5")),
             ("segment eta v5 home city=New York/NY", segment),
+            ("caller eta local/curl", ObjectRef::Caller { model: "eta".into(), caller: "local/curl".into() }),
             ("rollout eta-v5", ObjectRef::rollout("eta-v5")),
             ("job nightly", ObjectRef::resource("Job", "nightly")),
         ] {

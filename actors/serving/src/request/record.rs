@@ -11,10 +11,13 @@ use tonic::Code;
 use super::prepare::RequestFacts;
 use super::recent_decisions::PendingRecord;
 use super::serve::InferenceInner;
+use super::wrong_input::input_in_refusal;
 use crate::context::RequestContext;
-use crate::fault::grpc_code;
+use crate::fault::{Fault, grpc_code};
 use crate::inference_log::PendingLogEntry;
+use crate::input_health::{Failure, InputHealth};
 use crate::lookups::LookupRecord;
+use crate::routing::router::Routed;
 use crate::served_lists::ServedLists;
 use crate::traffic::request_counts::CountGuard;
 use crate::versions::node_response::NodeResponse;
@@ -38,6 +41,7 @@ pub(super) struct OpenRecord<'a> {
     decision: Option<PendingRecord<'a>>,
     log_entry: Option<Box<PendingLogEntry<'a>>>,
     lists: &'a ServedLists,
+    input_health: &'a InputHealth,
     facts: RequestFacts<'a>,
     /// Whether the request named its version or a rule chose it.
     is_directed: bool,
@@ -67,6 +71,7 @@ impl InferenceInner {
                     entry
                 }),
             lists: &self.served_lists,
+            input_health: &self.input_health,
             facts,
             is_directed: !request.model_version.is_empty() || routed.decision.rule.is_some(),
         }
@@ -80,7 +85,7 @@ impl OpenRecord<'_> {
         latency: Duration,
         answer: Result<&NodeResponse, &InferError>,
     ) -> Result<(), InferError> {
-        let Self { mut count, decision, log_entry, lists, facts, is_directed } = self;
+        let Self { mut count, decision, log_entry, lists, input_health, facts, is_directed } = self;
         // A request that its stream will send again is not recorded, because the next attempt will be.
         let will_be_retried =
             |error: &InferError| facts.context.transaction.is_some() && is_retried(grpc_code(error));
@@ -92,6 +97,24 @@ impl OpenRecord<'_> {
         }
 
         count.end(latency, answer.err());
+        let RequestFacts { context, routed: Routed { model, .. }, .. } = facts;
+        match answer {
+            // A stream counts its refusals itself, as dead letters.
+            Err(error) if Fault::new(error) == Fault::Request && context.transaction.is_none() => {
+                let refusal = error.to_string();
+                input_health.count(
+                    model,
+                    context,
+                    Failure::Refused(input_in_refusal(&model.schema, &refusal)),
+                );
+            }
+            Ok(_) if count.has_non_finite_score() => {
+                let label = facts.counted_version().version.version.label.as_str();
+                input_health.count(model, context, Failure::NonFinite(label));
+            }
+            _ => {}
+        }
+
         let logged = PendingLogEntry::end(log_entry, latency, answer).await;
         if logged.as_ref().is_err_and(will_be_retried) {
             count.discard();
@@ -103,7 +126,6 @@ impl OpenRecord<'_> {
             if let Some(list) = &answer.list {
                 lists.remember(facts.routed.decision, list, starling_timing::unix_micros());
             }
-            let model = &facts.routed.model;
             model.recent_fields.count(&model.schema, &facts.prepared.sent, is_directed, facts.run.arrived);
         }
 

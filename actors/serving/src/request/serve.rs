@@ -21,6 +21,7 @@ use crate::context::RequestContext;
 use crate::explanations::ExplanationRegistry;
 use crate::fence::LeaseManager;
 use crate::inference_log::InferenceLogger;
+use crate::input_health::InputHealth;
 use crate::lookups::{FeatureStores, FetchedRow};
 use crate::mlserver::JsonBody;
 use crate::node_reports::NodeReports;
@@ -127,6 +128,7 @@ pub(crate) struct InferenceInner {
     pub(crate) served_lists: ServedLists,
     /// Recent calls of remote services that did not fit their signatures.
     pub(crate) signature_mismatches: Arc<SignatureMismatches>,
+    pub(crate) input_health: Arc<InputHealth>,
     pub(crate) routing: Arc<RoutingFeed>,
     pub(crate) local: Arc<LocalVersions>,
     /// The versions that each node has loaded.
@@ -187,6 +189,10 @@ impl Inference {
         let refused = |error: &InferError| inner.metrics.refused(error);
         let (mut permit, routed) =
             inner.route(&mut request, context, already_routed).await.inspect_err(refused)?;
+        // A row that is already routed has been observed together with the others.
+        if already_routed.is_none() {
+            inner.input_health.observe(&routed.model, context);
+        }
         let prepared = match inner.prepare(&mut request, context, &routed, &mut permit, fetched, json).await {
             Ok(prepared) => prepared,
             Err(error) => {

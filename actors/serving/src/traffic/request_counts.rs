@@ -174,6 +174,10 @@ impl<'a> CountGuard<'a> {
         }
     }
 
+    pub(crate) fn has_non_finite_score(&self) -> bool {
+        self.contents.as_ref().is_some_and(|contents| contents.non_finite.scores > 0)
+    }
+
     pub(crate) fn wants_sample(&self) -> bool {
         self.sampler().is_some_and(|(sampler, key)| sampler.wants(key))
     }

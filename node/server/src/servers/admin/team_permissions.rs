@@ -104,9 +104,12 @@ fn check_subject(team: &Team, kind: &str, document: &str) -> Result<(), FieldErr
         Job::NAME => check_owned(team, "spec.model", &read::<Job>(document)?.model),
         Alert::NAME => {
             let condition = read::<Alert>(document)?.when.read()?;
-            if !matches!(condition.per, Per::Model | Per::Version | Per::Segment | Per::Job | Per::Rollout) {
+            if !matches!(
+                condition.per,
+                Per::Model | Per::Version | Per::Segment | Per::Caller | Per::Job | Per::Rollout
+            ) {
                 let problem = format!(
-                    "is {}, and team '{}' has alerts only per model, version, segment, job or rollout",
+                    "is {}, and team '{}' has alerts only per model, version, segment, caller, job or rollout",
                     condition.per.name(),
                     team.name
                 );

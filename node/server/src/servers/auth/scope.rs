@@ -177,7 +177,9 @@ impl<'a> Scope<'a> {
                 Subject::Cluster
             }
             ObjectRef::Model(model) | ObjectRef::Version { model, .. } => Subject::model(&**model),
-            ObjectRef::Segment { model, .. } => Subject::DataOf(Some(model.to_string())),
+            ObjectRef::Segment { model, .. } | ObjectRef::Caller { model, .. } => {
+                Subject::DataOf(Some(model.to_string()))
+            }
             ObjectRef::Rollout(name) => {
                 let model = self.state.rollouts.get(name).map(|rollout| rollout.spec.model.to_string());
                 Subject::Models(Vec::from_iter(model))

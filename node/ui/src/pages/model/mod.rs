@@ -273,6 +273,7 @@ fn render_finding(finding: &Finding, model: &str, now: Timestamp, view: &PageCon
     html! {
         p.long {
             (state(tone, if is_alert { "firing" } else { "fails" })) " "
+            @if finding.kind == "caller" { (Vec::from_iter(subject::callers(finding)).join(", ")) ": " }
             @if is_alert { (subject::link(&finding.about, view)) ": " }
             @if !versions.is_empty() { "version " (versions.join(", ")) ": " }
             (subject::reason(finding))

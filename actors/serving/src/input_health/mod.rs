@@ -1,0 +1,169 @@
+//! Watches the data that each caller sends to each model, and reports the findings to the leader. Each node judges the
+//! requests that it receives, and keeps everything in memory.
+
+mod caller;
+mod failures;
+mod names;
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use starling_proto::peer::node_report::BadData;
+use starling_raft::test_speedup::{shortened, speedup};
+
+use self::caller::Caller;
+pub(crate) use self::failures::Failure;
+use self::names::CallerName;
+use crate::context::RequestContext;
+use crate::routing::routing_feed::RoutingFeed;
+use crate::routing::routing_table::RoutedModel;
+
+const CALLERS_PER_MODEL_MAX: usize = 1_024;
+/// Anybody can make up a user agent, so these callers get only a few of a model's entries.
+const AGENTS_PER_MODEL_MAX: usize = 16;
+const CALLERS_MAX: usize = 20_000;
+const IDLE_MAX_S: u32 = 8 * 24 * 3_600;
+/// Applies while a table is full.
+const IDLE_WHEN_FULL_MAX_S: u32 = 3_600;
+const FINDINGS_MAX: usize = 64;
+const EVALUATION_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The callers of one model. They outlast changes of its route and its versions.
+#[derive(Debug, Default)]
+pub(crate) struct ModelCallers {
+    /// Keyed by the hash of the name, so that a request finds its caller without building a string.
+    by_name: ArcSwap<HashMap<u64, Arc<Caller>>>,
+    /// Held while `by_name` is replaced.
+    change: Mutex<()>,
+}
+
+fn is_full_of_agents(callers: &HashMap<u64, Arc<Caller>>) -> bool {
+    callers.values().filter(|caller| caller.is_named_by_agent).nth(AGENTS_PER_MODEL_MAX - 1).is_some()
+}
+
+pub(crate) struct InputHealth {
+    started: Instant,
+    hasher: RandomState,
+    /// The number of callers of all models.
+    callers: AtomicUsize,
+    findings: Mutex<Vec<BadData>>,
+}
+
+impl InputHealth {
+    pub(crate) fn new() -> Self {
+        Self {
+            started: Instant::now(),
+            hasher: RandomState::new(),
+            callers: AtomicUsize::new(0),
+            findings: Mutex::default(),
+        }
+    }
+
+    fn now_s(&self) -> u32 {
+        (self.started.elapsed() * speedup().get()).as_secs() as u32
+    }
+
+    /// Counts a request, or a row of a stream.
+    pub(crate) fn observe(&self, model: &RoutedModel, context: &RequestContext<'_>) {
+        if let Some(name) = CallerName::new(context) {
+            self.with_caller(model, name, Caller::count_request);
+        }
+    }
+
+    /// Counts the failure of a request that has been observed.
+    pub(crate) fn count(&self, model: &RoutedModel, context: &RequestContext<'_>, failure: Failure<'_>) {
+        if let Some(name) = CallerName::new(context) {
+            self.with_caller(model, name, |caller| caller.count(self.now_s(), failure));
+        }
+    }
+
+    fn with_caller(&self, model: &RoutedModel, name: CallerName<'_>, action: impl FnOnce(&Caller)) {
+        let table = &model.callers;
+        let key = self.hasher.hash_one(name);
+        let callers = table.by_name.load();
+        if let Some(caller) = callers.get(&key) {
+            return action(caller);
+        }
+
+        let has_space = |callers: &HashMap<_, _>| {
+            name == CallerName::OTHERS
+                || (callers.len() < CALLERS_PER_MODEL_MAX
+                    && self.callers.load(Relaxed) < CALLERS_MAX
+                    && !(name.is_agent() && is_full_of_agents(callers)))
+        };
+        if !has_space(&callers) {
+            return self.with_caller(model, CallerName::OTHERS, action);
+        }
+        {
+            let _change = table.change.lock();
+            let mut callers = HashMap::clone(&table.by_name.load());
+            if has_space(&callers) && !callers.contains_key(&key) {
+                self.callers.fetch_add(1, Relaxed);
+                callers.insert(key, Arc::new(Caller::new(name, self.now_s())));
+                table.by_name.store(Arc::new(callers));
+            }
+        }
+        self.with_caller(model, name, action);
+    }
+
+    /// The largest findings of the last evaluation.
+    pub(crate) fn findings(&self) -> Vec<BadData> {
+        self.findings.lock().clone()
+    }
+
+    /// Evaluates all callers at intervals, forever.
+    pub(crate) async fn run(self: Arc<Self>, routing: Arc<RoutingFeed>) {
+        loop {
+            tokio::time::sleep(shortened(EVALUATION_INTERVAL)).await;
+            let models = Vec::from_iter(routing.table().models().cloned());
+            self.evaluate(&models, self.now_s());
+        }
+    }
+
+    fn evaluate(&self, models: &[Arc<RoutedModel>], now_s: u32) {
+        let started_unix_s = (starling_timing::unix_micros() / 1_000)
+            .saturating_sub(starling_timing::as_millis(self.started.elapsed()))
+            / 1_000;
+        let to_unix_s = |at_s: u32| started_unix_s + u64::from(at_s / speedup());
+        let mut findings = Vec::new();
+        let mut caller_count = 0;
+        for model in models {
+            let callers = model.callers.by_name.load_full();
+            let found = callers.values().filter_map(|caller| caller.evaluate(now_s, &to_unix_s));
+            findings.extend(found.map(|finding| BadData { model_id: model.model.id, ..finding }));
+            caller_count += callers.len();
+            self.drop_idle_callers(&model.callers, now_s);
+        }
+        self.callers.store(caller_count, Relaxed);
+
+        let size = |finding: &BadData| {
+            finding.problems.iter().filter(|it| !it.is_withheld).map(|it| it.affected).sum::<u64>()
+        };
+        findings.sort_by_cached_key(|finding| Reverse(size(finding)));
+        findings.truncate(FINDINGS_MAX);
+        *self.findings.lock() = findings;
+    }
+
+    fn drop_idle_callers(&self, table: &ModelCallers, now_s: u32) {
+        let _change = table.change.lock();
+        let callers = table.by_name.load_full();
+        let is_full = callers.len() >= CALLERS_PER_MODEL_MAX || self.callers.load(Relaxed) >= CALLERS_MAX;
+        let is_full_of_agents = is_full_of_agents(&callers);
+        let is_kept = |caller: &Caller| {
+            let is_needed = is_full || (caller.is_named_by_agent && is_full_of_agents);
+            caller.idle_s(now_s) < if is_needed { IDLE_WHEN_FULL_MAX_S } else { IDLE_MAX_S }
+        };
+        if !callers.values().all(|caller| is_kept(caller)) {
+            let mut callers = HashMap::clone(&callers);
+            callers.retain(|_, caller| is_kept(caller));
+            table.by_name.store(Arc::new(callers));
+        }
+    }
+}
