@@ -59,6 +59,8 @@ pub struct WorkerRequest {
     pub to_template: String,
     /// Id of the job. It is unique among all jobs that write to the same target.
     pub job: String,
+    #[serde(default)]
+    pub job_name: String,
     /// Number of the run. Later runs have larger numbers.
     pub run: i64,
     /// The label of the run's version, and the time at which the run started, in RFC 3339.
@@ -158,6 +160,9 @@ pub struct StreamReport {
     /// Names the fields of `keep` that no message has had. It is no problem, because such a field may be rare.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
+    /// The model's input that the last dead letter names; empty if it names none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub refused_input: String,
 }
 
 /// A message from a worker process to its actor.

@@ -48,6 +48,7 @@ pub struct JobRunner {
     consensus: Consensus,
     artifacts: ArtifactStore,
     config: JobsConfig,
+    inference: Inference,
     readiness: watch::Receiver<Arc<ReadinessView>>,
     /// Folder for the predictions that go into the inference log.
     batch_log_folder: PathBuf,
@@ -77,16 +78,28 @@ impl JobRunner {
             consensus,
             artifacts,
             config,
+            inference: inference.clone(),
             readiness,
             batch_log_folder,
             progress: Mutex::default(),
         });
-        let reported = Arc::clone(&runner);
+        // The reports belong to `inference`, so a strong reference would keep both alive.
+        let reported = Arc::downgrade(&runner);
         inference.reports().add_section(move |report| {
+            let Some(reported) = reported.upgrade() else { return };
             let progress = reported.progress.lock().values().flatten().cloned().collect();
             report.work = Some(Work { places: reported.config.places.clone(), progress });
         });
         runner
+    }
+
+    /// Passes a stream's new messages on to the findings about bad data, because many dead letters never reach the node.
+    fn count_messages(&self, assignment: &Assignment, before: &StreamReport, now: &StreamReport) {
+        let Some(job) = assignment.spec.as_ref() else { return };
+        let messages = now.messages.saturating_sub(before.messages);
+        let dead = now.dead.saturating_sub(before.dead);
+        let name = assignment.job.key.name.as_str();
+        self.inference.count_messages(&job.model, name, messages, dead, &now.refused_input);
     }
 
     /// Starts the supervisor and sends it the assignments after each change. Returns if the supervisor dies.
@@ -181,6 +194,7 @@ impl JobRunner {
             spec,
             to_template: job.to.clone(),
             job: format!("{}-{}", &cluster[..8], resource.uid),
+            job_name: resource.key.name.to_string(),
             run: run_number(&run.id),
             version: run.run.version.clone(),
             started: run.run.started.clone(),
@@ -239,7 +253,17 @@ impl JobHost for JobRunner {
             let mut result = None;
             let log = self.begin_log(assignment, &mut request)?;
 
+            // The counts of a stream's last report. Each process begins at zero.
+            let mut counted = StreamReport::default();
             let on_line = |line: &str| match serde_json::from_str(line) {
+                Ok(WorkerEvent::StreamProgress(report)) => {
+                    self.count_messages(
+                        assignment,
+                        &std::mem::replace(&mut counted, report.clone()),
+                        &report,
+                    );
+                    drop(actor.cast(WorkerEvent::StreamProgress(report)));
+                }
                 // The actor gets the result only once the process has exited.
                 Ok(WorkerEvent::Finished(finished)) => result = Some(finished),
                 Ok(event) => drop(actor.cast(event)),

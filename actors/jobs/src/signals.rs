@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use starling_domain::Resource;
+use starling_proto::peer::node_report::bad_data::Kind;
 use starling_raft::health::ClusterHealth;
 use starling_resources::all_of;
 use starling_resources::document::spec_of;
-use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
+use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal, bad_data};
 
 use super::controller::{knows_locations, worker_nodes};
 use super::protocol::StreamReport;
@@ -211,6 +212,15 @@ fn stream_errors(cluster: &ClusterView<'_>) -> Vec<Reading> {
     // not also appear as an error of the stream.
     let workers = worker_nodes(cluster.state, cluster.reports, &ClusterHealth::default());
     let reported = consumer_reports(cluster);
+    let dead_letters = bad_data::readings(cluster, |kind| kind == Kind::DeadLetters);
+    let with_dead_letters = |job: &Arc<Resource>| {
+        if dead_letters.is_empty() {
+            return None;
+        }
+        let caller = format!("{} job:{}", current_model(job), job.key.name);
+        let found = dead_letters.iter().find(|reading| reading.name() == caller)?;
+        Some(Reading { since: found.since, ..Reading::fact(subject(job), found.reason.clone()) })
+    };
     let error = |job: &Arc<Resource>| {
         // The report of a running process replaces the reason that an earlier process has left in the Raft log.
         let reason = match reported.get(&job.uid.get()) {
@@ -220,7 +230,7 @@ fn stream_errors(cluster: &ClusterView<'_>) -> Vec<Reading> {
         };
         (!reason.is_empty()).then(|| Reading::fact(subject(job), reason))
     };
-    all_of::<Job>(cluster.state).filter_map(error).collect()
+    all_of::<Job>(cluster.state).filter_map(|job| error(job).or_else(|| with_dead_letters(job))).collect()
 }
 
 /// Returns a reason if no node may work for a stream, or if a consumer has failed more than once.

@@ -265,6 +265,7 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
     // With the same transactional id, the next process on this node ends the transactions that this one leaves open.
     let writer = format!("{group}-{node}");
 
+    starling_api::client::connection::set_user_agent(format!("job:{}", request.job_name));
     let model = ModelLocation::cluster(
         &request.config.server,
         &job.model,
@@ -309,6 +310,7 @@ async fn consume(request: &WorkerRequest, node: u64) -> Result<TaskOutput, Failu
         parameters,
         has_left_out_fields: false.into(),
         unseen_fields: Arc::default(),
+        refused_input: Arc::default(),
     };
 
     let mut last_warning = String::new();

@@ -58,6 +58,15 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
                 // `first` has the readings of the condition's first time window. Built-in conditions have only one.
                 let reading = &readings.first.all[index];
 
+                // A stream's dead letters are already listed as bad data.
+                let has_same_reason = |earlier: &Problem| {
+                    earlier.finding.name.ends_with(&format!(" job:{}", reading.name()))
+                        && earlier.finding.why.contains(&reading.reason)
+                };
+                if signal == Signal::StreamErrors && findings.iter().any(has_same_reason) {
+                    continue;
+                }
+
                 let command = command_for(signal, &reading.subject);
                 let mut problem = Problem::new(
                     signal.name(),

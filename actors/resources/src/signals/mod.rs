@@ -133,7 +133,7 @@ pub enum Signal {
     JobDatesMissing,
     /// The consumer lag of a stream, in messages.
     StreamLag,
-    /// A stream is blocked.
+    /// A stream is blocked, or many of its messages become dead letters.
     StreamErrors,
     /// The time until a node's user-provided certificate expires.
     CertificateTimeLeft,

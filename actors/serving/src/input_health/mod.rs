@@ -22,6 +22,7 @@ use self::caller::Caller;
 pub(crate) use self::failures::Failure;
 use self::names::CallerName;
 use crate::context::RequestContext;
+use crate::request::serve::Inference;
 use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::RoutedModel;
 
@@ -165,5 +166,17 @@ impl InputHealth {
             callers.retain(|_, caller| is_kept(caller));
             table.by_name.store(Arc::new(callers));
         }
+    }
+}
+
+impl Inference {
+    /// Counts the messages that a stream has just committed. `input` is the one that its last dead letter names.
+    pub fn count_messages(&self, model: &str, job: &str, messages: u64, dead: u64, input: &str) {
+        let Some(model) = self.inner.routing.table().model(model).cloned() else { return };
+        let input = Some(input).filter(|input| model.schema.knows(input));
+        let health = &self.inner.input_health;
+        health.with_caller(&model, CallerName::Stream(job), |caller| {
+            caller.count(health.now_s(), Failure::DeadLetters { messages, dead, input });
+        });
     }
 }

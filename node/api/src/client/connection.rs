@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
@@ -33,6 +33,13 @@ pub const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 pub const HTTPS: &str = "https://";
 /// Used if an address with [`HTTPS`] names no port.
 pub const HTTPS_PORT: u16 = 443;
+
+static USER_AGENT: OnceLock<String> = OnceLock::new();
+
+/// Names this process to the nodes that it connects to from now on. Only the first call has an effect.
+pub fn set_user_agent(name: String) {
+    let _ = USER_AGENT.set(name);
+}
 
 /// A channel that sends the user's token.
 pub type Channel = InterceptedService<tonic::transport::Channel, Authorization>;
@@ -117,6 +124,7 @@ pub async fn connect_with(server: &str, credentials: &UserAuth) -> Result<Channe
     };
     let host_port = host_port.ok_or_else(invalid)?;
     let endpoint = Endpoint::from_shared(format!("http://{host_port}"))
+        .and_then(|endpoint| endpoint.user_agent(USER_AGENT.get().map_or("starling", String::as_str)))
         .map_err(|_| invalid())?
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)

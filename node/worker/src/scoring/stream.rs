@@ -23,6 +23,7 @@ pub async fn run(
 ) -> Result<(), RowsError> {
     let run = move || {
         let unseen_fields = Arc::clone(&scorer.unseen_fields);
+        let last_refused = Arc::clone(&scorer.refused_input);
         let mut previous_messages = 0;
         let mut reported_at = Instant::now();
         let mut report = |status: &StreamStatus| {
@@ -34,8 +35,19 @@ pub async fn run(
             let partitions = partitions.clone();
             let reason = reason.clone();
             let note = unseen_fields.note().unwrap_or_default();
+            let refused_input = last_refused.lock().clone();
             report(
-                StreamReport { messages, dead, per_second, lag, latency_ms, partitions, reason, note },
+                StreamReport {
+                    messages,
+                    dead,
+                    per_second,
+                    lag,
+                    latency_ms,
+                    partitions,
+                    reason,
+                    note,
+                    refused_input,
+                },
                 status,
             );
         };

@@ -10,6 +10,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use starling_api::client::connection::Channel;
@@ -23,6 +24,7 @@ use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_rows::mapping::MapOptions;
 use starling_rows::messages;
 use starling_rows::model::RowModel;
+use starling_serving::request::wrong_input::input_in_refusal;
 use starling_serving::request_schema::RequestSchema;
 use starling_streams::{BeforeCommit, IncomingMessage, MessageScorer, OutgoingMessage, OutputRanks};
 use starling_tensors::missing::MISSING_PARAMETER;
@@ -99,6 +101,8 @@ pub struct StreamScorer {
     /// Set once an output has been dropped because the schema of the output topic has no field for it.
     pub has_left_out_fields: AtomicBool,
     pub unseen_fields: Arc<UnseenFields>,
+    /// See [`starling_jobs::protocol::StreamReport::refused_input`].
+    pub refused_input: Arc<Mutex<String>>,
 }
 
 /// The request for one message, and the form of its response.
@@ -111,7 +115,16 @@ struct SingleRequest {
 
 impl MessageScorer for StreamScorer {
     fn score(&mut self, incoming: &[IncomingMessage<'_>]) -> Result<Vec<OutgoingMessage>, String> {
-        self.score_all(incoming)
+        let results = self.score_all(incoming)?;
+        let last_refusal = results.iter().rev().find_map(|result| match result {
+            OutgoingMessage::Refused(reason) => Some(reason),
+            _ => None,
+        });
+        if let Some(reason) = last_refusal {
+            let input = input_in_refusal(self.model.schema(), reason);
+            input.unwrap_or_default().clone_into(&mut self.refused_input.lock());
+        }
+        Ok(results)
     }
 
     fn note_decoded_fields(&self, names: &[String]) {

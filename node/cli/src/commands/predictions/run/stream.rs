@@ -48,6 +48,7 @@ pub(super) async fn create_scorer(server: &str, args: &RunArgs) -> Result<Stream
         row_path,
         parameters,
         has_left_out_fields,
+        refused_input: Default::default(),
         unseen_fields: std::sync::Arc::default(),
     })
 }
