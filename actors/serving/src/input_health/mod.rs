@@ -4,23 +4,28 @@
 mod caller;
 mod failures;
 mod names;
+mod rows;
+#[cfg(test)]
+mod tests;
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use starling_proto::inference::ModelInferRequest;
 use starling_proto::peer::node_report::BadData;
 use starling_raft::test_speedup::{shortened, speedup};
 
 use self::caller::Caller;
 pub(crate) use self::failures::Failure;
 use self::names::CallerName;
+use self::rows::Layout;
 use crate::context::RequestContext;
 use crate::request::serve::Inference;
 use crate::routing::routing_feed::RoutingFeed;
@@ -30,6 +35,9 @@ const CALLERS_PER_MODEL_MAX: usize = 1_024;
 /// Anybody can make up a user agent, so these callers get only a few of a model's entries.
 const AGENTS_PER_MODEL_MAX: usize = 16;
 const CALLERS_MAX: usize = 20_000;
+/// A baseline belongs to one input of one caller.
+const BASELINES_PER_MODEL_MAX: usize = 25_000;
+const BASELINES_MAX: usize = 100_000;
 const IDLE_MAX_S: u32 = 8 * 24 * 3_600;
 /// Applies while a table is full.
 const IDLE_WHEN_FULL_MAX_S: u32 = 3_600;
@@ -43,6 +51,11 @@ pub(crate) struct ModelCallers {
     by_name: ArcSwap<HashMap<u64, Arc<Caller>>>,
     /// Held while `by_name` is replaced.
     change: Mutex<()>,
+    /// Belongs to the schema of the last sampled request.
+    layout: Mutex<Option<Arc<Layout>>>,
+    baselines: AtomicUsize,
+    /// Whether a caller has got no baselines since the last idle one was dropped.
+    lacks_baselines: AtomicBool,
 }
 
 fn is_full_of_agents(callers: &HashMap<u64, Arc<Caller>>) -> bool {
@@ -54,6 +67,7 @@ pub(crate) struct InputHealth {
     hasher: RandomState,
     /// The number of callers of all models.
     callers: AtomicUsize,
+    baselines: AtomicUsize,
     findings: Mutex<Vec<BadData>>,
 }
 
@@ -63,6 +77,7 @@ impl InputHealth {
             started: Instant::now(),
             hasher: RandomState::new(),
             callers: AtomicUsize::new(0),
+            baselines: AtomicUsize::new(0),
             findings: Mutex::default(),
         }
     }
@@ -71,11 +86,50 @@ impl InputHealth {
         (self.started.elapsed() * speedup().get()).as_secs() as u32
     }
 
-    /// Counts a request, or a row of a stream.
-    pub(crate) fn observe(&self, model: &RoutedModel, context: &RequestContext<'_>) {
-        if let Some(name) = CallerName::new(context) {
-            self.with_caller(model, name, Caller::count_request);
+    /// Counts a request, or a row of a stream, and may sample it. Only then is `request` called.
+    pub(crate) fn observe(
+        &self,
+        model: &RoutedModel,
+        context: &RequestContext<'_>,
+        request: impl FnOnce() -> ModelInferRequest,
+    ) {
+        let Some(name) = CallerName::new(context) else { return };
+        self.with_caller(model, name, |caller| {
+            if caller.count_request() {
+                self.sample(model, caller, request());
+            }
+        });
+    }
+
+    fn sample(&self, model: &RoutedModel, caller: &Caller, mut request: ModelInferRequest) {
+        let schema = &model.schema;
+        // A request that could not be read says nothing about values.
+        if request.inputs.is_empty() {
+            return;
         }
+        schema.correct_names(&mut request);
+        let layout = {
+            let mut layout = model.callers.layout.lock();
+            layout.take_if(|layout| !Arc::ptr_eq(&layout.schema, schema));
+            Arc::clone(layout.get_or_insert_with(|| Arc::new(Layout::new(schema))))
+        };
+        let reserve = |count: usize| {
+            let table = &model.callers;
+            let fits = table.baselines.load(Relaxed) + count <= BASELINES_PER_MODEL_MAX
+                && self.baselines.load(Relaxed) + count <= BASELINES_MAX;
+            if fits {
+                table.baselines.fetch_add(count, Relaxed);
+                self.baselines.fetch_add(count, Relaxed);
+            } else if !table.lacks_baselines.swap(true, Relaxed) {
+                let model = model.model.name.as_str();
+                tracing::warn!(
+                    model,
+                    "too many callers and inputs: only the failures of further callers are watched"
+                );
+            }
+            fits
+        };
+        caller.sample(self.now_s(), &layout, reserve, || layout.read(&request, rand::random()));
     }
 
     /// Counts the failure of a request that has been observed.
@@ -135,14 +189,19 @@ impl InputHealth {
         let to_unix_s = |at_s: u32| started_unix_s + u64::from(at_s / speedup());
         let mut findings = Vec::new();
         let mut caller_count = 0;
+        let mut baseline_count = 0;
         for model in models {
             let callers = model.callers.by_name.load_full();
             let found = callers.values().filter_map(|caller| caller.evaluate(now_s, &to_unix_s));
             findings.extend(found.map(|finding| BadData { model_id: model.model.id, ..finding }));
+            let baselines = callers.values().map(|caller| caller.baselines()).sum();
+            model.callers.baselines.store(baselines, Relaxed);
+            baseline_count += baselines;
             caller_count += callers.len();
             self.drop_idle_callers(&model.callers, now_s);
         }
         self.callers.store(caller_count, Relaxed);
+        self.baselines.store(baseline_count, Relaxed);
 
         let size = |finding: &BadData| {
             finding.problems.iter().filter(|it| !it.is_withheld).map(|it| it.affected).sum::<u64>()
@@ -155,7 +214,9 @@ impl InputHealth {
     fn drop_idle_callers(&self, table: &ModelCallers, now_s: u32) {
         let _change = table.change.lock();
         let callers = table.by_name.load_full();
-        let is_full = callers.len() >= CALLERS_PER_MODEL_MAX || self.callers.load(Relaxed) >= CALLERS_MAX;
+        let is_full = table.lacks_baselines.load(Relaxed)
+            || callers.len() >= CALLERS_PER_MODEL_MAX
+            || self.callers.load(Relaxed) >= CALLERS_MAX;
         let is_full_of_agents = is_full_of_agents(&callers);
         let is_kept = |caller: &Caller| {
             let is_needed = is_full || (caller.is_named_by_agent && is_full_of_agents);
@@ -164,6 +225,7 @@ impl InputHealth {
         if !callers.values().all(|caller| is_kept(caller)) {
             let mut callers = HashMap::clone(&callers);
             callers.retain(|_, caller| is_kept(caller));
+            table.lacks_baselines.store(false, Relaxed);
             table.by_name.store(Arc::new(callers));
         }
     }

@@ -122,7 +122,7 @@ impl Inference {
             set_routing_key(&mut frame.parameters, key_of(context));
             match self.inner.route_by_table(&frame, context, context.arrived) {
                 Ok((routed, is_reliable)) if is_reliable && context.min_epoch.is_none() => {
-                    self.inner.input_health.observe(&routed.model, context);
+                    self.inner.input_health.observe(&routed.model, context, || request.take(&[index]));
                     let key = (routed.version.id, routed.decision.epoch, routed.rollout().is_some());
                     groups.entry(key).or_default().push(Row { index, context, routed });
                 }

@@ -191,7 +191,7 @@ impl Inference {
             inner.route(&mut request, context, already_routed).await.inspect_err(refused)?;
         // A row that is already routed has been observed together with the others.
         if already_routed.is_none() {
-            inner.input_health.observe(&routed.model, context);
+            inner.input_health.observe(&routed.model, context, || ModelInferRequest::clone(&request));
         }
         let prepared = match inner.prepare(&mut request, context, &routed, &mut permit, fetched, json).await {
             Ok(prepared) => prepared,

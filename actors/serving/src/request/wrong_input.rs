@@ -38,7 +38,7 @@ impl Inference {
             Some(name) => format!("{summary}, because of input '{name}'"),
             None => summary.to_owned(),
         });
-        self.inner.input_health.observe(&routed.model, context);
+        self.inner.input_health.observe(&routed.model, context, ModelInferRequest::default);
         self.inner.record_unprepared(request, context, &routed, &error).await;
     }
 }
