@@ -63,6 +63,8 @@ pub struct RequestContext<'a> {
     pub input_sources: Option<Arc<str>>,
     /// The node itself sends this request to test a version. It has every input and is not ranked.
     pub is_self_test: bool,
+    /// A user tries the model from its page. The request is logged, but not counted.
+    pub is_trial: bool,
     pub as_sent: SentDetails,
 }
 
@@ -106,6 +108,7 @@ impl RequestContext<'_> {
             wants_ranking: Some(true),
             input_sources: None,
             is_self_test: false,
+            is_trial: false,
             as_sent: SentDetails::default(),
         }
     }

@@ -10,7 +10,7 @@ use starling_domain::State;
 use starling_domain::rollouts::RolloutPhase;
 use starling_proto::admin::Finding;
 use starling_resources::all_of;
-use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Unit};
+use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Per, Probe, Reading, Unit};
 
 use super::condition::{AlertCondition, When};
 use super::current::CurrentValues;
@@ -81,6 +81,9 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
             }
         }
 
+        if condition.signal == Signal::ErrorRatio {
+            name_failing_versions(&mut findings[condition_start..], context);
+        }
         if condition.signal == Signal::TurnedAwayRatio {
             add_scaling_advice(&mut findings[condition_start..], context);
         }
@@ -104,6 +107,18 @@ pub fn findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
     findings.extend(context.live_reports().flat_map(of_nodes::findings));
     findings.extend(limits::findings(context.state, context.live.len()));
     findings
+}
+
+fn name_failing_versions(errors: &mut [Problem], context: &mut EvaluationContext<'_>) {
+    for Problem { finding, .. } in errors {
+        let readings =
+            context.readings(Signal::ErrorRatio, Per::Version, Signal::ErrorRatio.default_window());
+        let failing = readings.all.iter().filter(|reading| reading.value.is_some_and(|ratio| ratio > 0.0));
+        let labels = Vec::from_iter(failing.filter_map(|reading| reading.subject.label_in(&finding.name)));
+        if !labels.is_empty() {
+            finding.why = format!("{}; the errors come from {}", finding.why, short_list(&labels));
+        }
+    }
 }
 
 /// Appends advice to each finding about rejected requests: how many more nodes or replicas the model needs.
@@ -271,7 +286,10 @@ mod tests {
                 ["errorRatio", "model digits", "starling describe model digits"],
             ]
         );
-        assert_eq!(found[1].why, "errorRatio is 2%, of 100 requests over 1m (threshold: at least 0.1%)");
+        assert_eq!(
+            found[1].why,
+            "errorRatio is 2%, of 100 requests over 1m (threshold: at least 0.1%); the errors come from v1"
+        );
         let Finding { kind, name, severity, value, limit, unit, since_unix_us, .. } = &found[1];
         assert_eq!([kind, name, severity, unit], ["model", "digits", "warning", "ratio"]);
         assert_eq!((*value, *limit, *since_unix_us), (Some(0.02), Some(0.001), None));

@@ -27,7 +27,7 @@ impl<'a> CallerName<'a> {
 
     /// `None` if the request is not watched.
     pub(super) fn new(context: &'a RequestContext<'_>) -> Option<Self> {
-        if context.is_self_test {
+        if context.is_self_test || context.is_trial {
             return None;
         }
         let principal = context.principal.as_str();

@@ -58,8 +58,11 @@ impl InferenceInner {
     ) -> OpenRecord<'a> {
         let RequestFacts { context, routed, run, .. } = facts;
         let counts = &self.reports.traffic.requests;
-        let count =
+        let mut count =
             CountGuard::new(&self.metrics, counts, facts.counted_version(), run.arrived, run.deadline);
+        if context.is_trial {
+            count.discard();
+        }
         OpenRecord {
             count: count.after_lookups(lookups.outcome).hold_with(context.transaction.as_deref()),
             decision: self.recent_decisions.begin(request, context, routed, run.arrived, &lookups.defaults),
@@ -126,7 +129,14 @@ impl OpenRecord<'_> {
             if let Some(list) = &answer.list {
                 lists.remember(facts.routed.decision, list, starling_timing::unix_micros());
             }
-            model.recent_fields.count(&model.schema, &facts.prepared.sent, is_directed, facts.run.arrived);
+            if !context.is_trial {
+                model.recent_fields.count(
+                    &model.schema,
+                    &facts.prepared.sent,
+                    is_directed,
+                    facts.run.arrived,
+                );
+            }
         }
 
         logged

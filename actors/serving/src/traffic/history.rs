@@ -22,8 +22,6 @@ const TEN_MINUTES_S: u64 = 600;
 /// Plots that go back further are made of time buckets of ten minutes.
 const MINUTES_KEPT_S: u64 = 3 * 3_600;
 const TENS_KEPT_S: u64 = 72 * 3_600;
-/// A plot includes a step only once it has been over for this long, so that every node has counted it.
-const SETTLED_AFTER_S: u64 = 5;
 const POINTS_MIN: u64 = 2;
 const POINTS_MAX: u64 = 720;
 
@@ -37,7 +35,7 @@ pub(crate) struct TrafficHistory {
 }
 
 /// The present minute.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct OpenMinute {
     start_s: u64,
     /// How much of the minute has been observed.
@@ -64,14 +62,26 @@ struct StreamProgress {
     lag: u64,
 }
 
+impl OpenMinute {
+    /// `None` if none of the minute has been observed.
+    fn into_bucket(self) -> Option<HistoryBucket> {
+        let Self { start_s, observed_time, received_requests, machine, streams } = self;
+        let requests = received_requests.values().map(|recent| recent.requests).sum();
+        let (versions, is_cut) = busiest(received_requests);
+        let seen_ms = starling_timing::as_millis(observed_time);
+        let bucket = HistoryBucket { start_s, seen_ms, requests, versions, is_cut, machine, streams };
+        (!observed_time.is_zero()).then_some(bucket)
+    }
+}
+
 impl PlotSteps {
-    /// The newest completed steps, for a plot that goes back `span_s` and has about `points` values.
+    /// The steps up to the unfinished one, for a plot that goes back `span_s` and has about `points` values.
     pub fn until(now_s: u64, span_s: u64, points: u64) -> Self {
         let span_s = span_s.clamp(MINUTE_S, TENS_KEPT_S);
         let bucket_s = if span_s <= MINUTES_KEPT_S { MINUTE_S } else { TEN_MINUTES_S };
         let step_s = bucket_s * span_s.div_ceil(bucket_s * points.clamp(POINTS_MIN, POINTS_MAX));
         let count = span_s.div_ceil(step_s);
-        let end_s = round_down(now_s.saturating_sub(SETTLED_AFTER_S), step_s);
+        let end_s = round_down(now_s, step_s) + step_s;
         Self { start_s: end_s.saturating_sub(count * step_s), step_s, count: count as usize }
     }
 
@@ -115,15 +125,8 @@ impl TrafficHistory {
 
     /// Moves the current minute's data so far to the closed buckets. The rest of that minute is added later.
     fn close(&mut self) {
-        let OpenMinute { start_s, observed_time, received_requests, machine, streams } =
-            std::mem::take(&mut self.open);
-        if observed_time.is_zero() {
-            return;
-        }
-        let requests = received_requests.values().map(|recent| recent.requests).sum();
-        let (versions, is_cut) = busiest(received_requests);
-        let seen_ms = starling_timing::as_millis(observed_time);
-        let latest = HistoryBucket { start_s, seen_ms, requests, versions, is_cut, machine, streams };
+        let Some(latest) = std::mem::take(&mut self.open).into_bucket() else { return };
+        let start_s = latest.start_s;
         let known = self.minutes.remove(&start_s);
         let buckets: Vec<&HistoryBucket> = known.iter().chain([&latest]).collect();
         self.minutes.insert(start_s, merged(start_s, &buckets));
@@ -145,11 +148,12 @@ impl TrafficHistory {
 
     /// The time buckets that a node has requested, with times converted to its clock.
     fn answer(&self, now_s: u64, request: &BucketsRequest) -> Vec<HistoryBucket> {
-        let (bucket_s, buckets) = if request.step_s.is_multiple_of(TEN_MINUTES_S) {
-            (TEN_MINUTES_S, &self.tens)
-        } else {
-            (MINUTE_S, &self.minutes)
-        };
+        let is_coarse = request.step_s.is_multiple_of(TEN_MINUTES_S);
+        let bucket_s = if is_coarse { TEN_MINUTES_S } else { MINUTE_S };
+        let tens = is_coarse.then_some(&self.tens).into_iter().flat_map(BTreeMap::values);
+        let minutes_from_s = tens.clone().next_back().map_or(0, |last| last.start_s + TEN_MINUTES_S);
+        let open = self.open.clone().into_bucket();
+        let buckets = tens.chain(self.minutes.range(minutes_from_s..).map(|(_, bucket)| bucket)).chain(&open);
         let ahead_s = clock_offset_s(now_s, request.now_s, bucket_s);
         let from_s = request.from_s.saturating_add_signed(ahead_s);
         let until_s = request.until_s.saturating_add_signed(ahead_s).max(from_s);
@@ -157,7 +161,8 @@ impl TrafficHistory {
             let start_s = bucket.start_s.saturating_add_signed(ahead_s.saturating_neg());
             HistoryBucket { start_s, ..bucket }
         };
-        let wanted = buckets.range(from_s..until_s).filter_map(|(_, bucket)| requested_part(bucket, request));
+        let wanted = buckets.filter(|bucket| (from_s..until_s).contains(&bucket.start_s));
+        let wanted = wanted.filter_map(|bucket| requested_part(bucket, request));
         let wanted: Vec<HistoryBucket> = wanted.map(by_their_clock).collect();
         downsample(wanted.iter(), request.step_s.max(bucket_s))
     }

@@ -156,6 +156,10 @@ impl InferenceService {
     }
 }
 
+/// In the extensions of a request that must not count for its model.
+#[derive(Clone)]
+struct Trial;
+
 /// Runs a prediction on behalf of the web UI user whose request had these extensions.
 pub async fn try_out(
     node: &Arc<Node>,
@@ -166,6 +170,7 @@ pub async fn try_out(
     let service = InferenceService { node: Arc::clone(node) };
     let mut request = Request::from_parts(MetadataMap::new(), extensions, request);
     request.set_timeout(TRY_OUT_TIMEOUT);
+    request.extensions_mut().insert(Trial);
     service.model_infer(request).await.map(Response::into_inner)
 }
 
@@ -209,7 +214,8 @@ impl InferenceService {
         let inference = self.inference()?;
         let sender = Sender { inference, headers: &headers, auth, request_id };
         let context = sender.context(&request).await.map_err(refused)?;
-        let context = RequestContext { traced, as_sent: SentDetails::protocol_call(), ..context };
+        let is_trial = extensions.get::<Trial>().is_some();
+        let context = RequestContext { traced, is_trial, as_sent: SentDetails::protocol_call(), ..context };
         let mut answer = inference.predict(Box::new(request), &context).await.map_err(refused)?;
         let budget_check = match extensions.get::<Peer>() {
             Some(peer) => peer.unsent.check_budget(answer.response.encoded_len()),

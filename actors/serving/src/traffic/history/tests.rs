@@ -46,15 +46,15 @@ fn query(history: &TrafficHistory, now_s: u64, span_s: u64, step_s: u64) -> Vec<
 }
 
 #[test]
-fn steps_begin_at_multiples_of_their_length_and_the_newest_is_over() {
+fn steps_begin_at_multiples_of_their_length_and_the_newest_is_unfinished() {
     for (now_s, span_s, points, start_s, step_s, count) in [
-        (STARTED_S + 65, HOUR_S, 120, STARTED_S + 60 - HOUR_S, 60, 60),
-        (STARTED_S + 64, HOUR_S, 120, STARTED_S - HOUR_S, 60, 60),
-        (STARTED_S + 119, HOUR_S, 30, STARTED_S - HOUR_S, 120, 30),
-        (STARTED_S + 5, 3 * HOUR_S, 100, STARTED_S - 90 * 120, 120, 90),
-        (STARTED_S + 5, 6 * HOUR_S, 120, STARTED_S - 6 * HOUR_S, 600, 36),
-        (STARTED_S + 5, 1_000 * HOUR_S, 432, STARTED_S - 72 * HOUR_S, 600, 432),
-        (STARTED_S + 5, 0, 0, STARTED_S - 60, 60, 1),
+        (STARTED_S + 60, HOUR_S, 120, STARTED_S + 120 - HOUR_S, 60, 60),
+        (STARTED_S + 59, HOUR_S, 120, STARTED_S + 60 - HOUR_S, 60, 60),
+        (STARTED_S + 119, HOUR_S, 30, STARTED_S + 120 - HOUR_S, 120, 30),
+        (STARTED_S + 5, 3 * HOUR_S, 100, STARTED_S - 89 * 120, 120, 90),
+        (STARTED_S + 5, 6 * HOUR_S, 120, STARTED_S + 600 - 6 * HOUR_S, 600, 36),
+        (STARTED_S + 5, 1_000 * HOUR_S, 432, STARTED_S + 600 - 72 * HOUR_S, 600, 432),
+        (STARTED_S + 5, 0, 0, STARTED_S, 60, 1),
         (0, HOUR_S, 120, 0, 60, 60),
     ] {
         let steps = PlotSteps::until(now_s, span_s, points);
@@ -77,6 +77,19 @@ fn minutes_are_merged_into_steps_and_ten_minute_buckets() {
     assert_eq!(query(&history, now_s, 72 * HOUR_S, 600).len(), 24);
     assert_eq!(history.minutes.len(), 182);
     assert_eq!(after(74 * HOUR_S).tens.len(), 433);
+}
+
+#[test]
+fn the_unfinished_step_has_the_time_that_was_seen() {
+    let history = after(HOUR_S + 100);
+    assert_eq!(
+        query(&history, STARTED_S + HOUR_S + 120, 120, 60),
+        [(3_600, 60_000, 90), (3_660, 40_000, 60)]
+    );
+    assert_eq!(
+        query(&history, STARTED_S + HOUR_S + 600, 1_200, 600),
+        [(3_000, 600_000, 900), (3_600, 100_000, 150)]
+    );
 }
 
 #[test]

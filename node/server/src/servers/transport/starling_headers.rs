@@ -64,6 +64,7 @@ pub(crate) fn request_context<'a>(
         wants_ranking: parameters.wants_ranking,
         input_sources: parameters.mapped,
         is_self_test: false,
+        is_trial: false,
         as_sent: SentDetails::default(),
         quiet: parameters.quiet || text(headers, &QUIET)?.is_some_and(|quiet| quiet == "true"),
     })

@@ -48,7 +48,10 @@ pub(crate) async fn add(
         if finding.signal == "rolloutHeld" {
             finding.since_unix_us = held_since(running, state, &finding.name).await;
         }
-        let Some(since) = finding.since_unix_us else { continue };
+        // A model's problem without a known start is searched from the end of this minute.
+        let this_minute =
+            subject.model_name().map(|_| starling_timing::unix_micros().next_multiple_of(60_000_000));
+        let Some(since) = finding.since_unix_us.or(this_minute) else { continue };
 
         let key = (changed_object(subject), since);
         let cached = cache.0.lock().get(&key).cloned();
