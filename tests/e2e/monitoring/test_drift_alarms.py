@@ -10,8 +10,11 @@ import numpy as np
 import onnx_file
 import pandas as pd
 import pytest
+import yaml
 from dated_log import backdate
+from guides import blocks_of
 from scipy import stats
+from sum_model import sum_of
 
 from node import Node, eventually
 
@@ -71,6 +74,28 @@ def alert(test, model, signal, above):
     test.addCleanup(node.run, "delete", "alert", model)
     status = eventually("the alert fires", lambda: f"{signal} is" in (said := node.run("status")) and said)
     return " ".join(status.split())
+
+
+class GuidesAlert(unittest.TestCase):
+    @pytest.mark.long
+    def test_it_fires_for_one_column_and_is_tested_now_or_with_its_age(self):
+        names = [f"input{number}" for number in range(10)]
+        rows = pd.DataFrame(np.random.default_rng(1).uniform(1, 100, (1_000, 10)), columns=names)
+        serve("churn", sum_of(*names), "--monitor", table(rows))
+        send("churn", rows)
+        when = yaml.safe_load(blocks_of("monitor/drift", "Alert on drift")[0])["spec"]["when"]
+        node.apply("Alert", "guide", {"when": when})
+        self.addCleanup(node.run, "delete", "alert", "guide")
+        viewer = node.run("token", "create", "viewer", "--role", "viewer").strip()
+
+        def tested(token=None):
+            return node.attempt("alert", "test", "guide", token=token).stdout.strip()
+
+        eventually("the leader has checked", lambda: "no column has drifted" in tested(viewer))
+        self.assertRegex(tested(viewer), r"measured \w+ ago$")
+        send("churn", rows.assign(input3=rows.input3 * 100))
+        self.assertRegex(tested(), r"yes +drift is \S+ of 2000 rows: input3 \(threshold: above 0%\)$")
+        eventually("the alert names the column", lambda: "rows: input3" in node.run("status"))
 
 
 class IgnoredInputs(unittest.TestCase):

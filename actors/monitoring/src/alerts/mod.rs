@@ -43,8 +43,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 pub use silence::Silence;
 use starling_connectors::contacts::message::Severity;
-use starling_domain::codec::FEATURE_LEVEL_MIN;
-use starling_domain::{FeatureLevel, Resource, ResourceName, State};
+use starling_domain::{FEATURE_LEVEL_MIN, FeatureLevel, Resource, ResourceName, State};
 use starling_resources::duration::{ManifestDuration, rounded};
 use starling_resources::signals::Per;
 pub use starling_resources::signals::{ObjectRef, Signal, Unit};
@@ -164,9 +163,10 @@ pub fn test(
 ) -> Vec<(String, String, Option<bool>)> {
     let condition_readings = evaluator::ConditionReadings::read_from(condition, context);
     let evaluate_subject = |index: usize| {
-        let subject = condition_readings.first.all[index].about.to_string();
+        let reading = &condition_readings.first.all[index];
+        let age = reading.age_s.map(|age_s| format!("; measured {} ago", rounded(age_s))).unwrap_or_default();
         let (holds, _) = condition_readings.verdict(condition, index);
-        (subject, condition_readings.describe(condition, index), holds)
+        (reading.about.to_string(), condition_readings.describe(condition, index) + &age, holds)
     };
     condition_readings.indexes(condition).into_iter().map(evaluate_subject).collect()
 }

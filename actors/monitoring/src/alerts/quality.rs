@@ -53,9 +53,13 @@ pub(super) fn readings(
             }
             Some(measured) => {
                 let groups = measured.groups.iter().filter(|group| is_wanted(group, model, per));
-                readings.all.extend(
-                    groups.map(|group| Reading { is_incomplete, ..reading(model, group, metric_name) }),
-                );
+                let age_s =
+                    measured.measured_unix_s.map(|at| cluster.now.as_second().saturating_sub(at).max(0));
+                readings.all.extend(groups.map(|group| Reading {
+                    is_incomplete,
+                    age_s,
+                    ..reading(model, group, metric_name)
+                }));
                 if !is_incomplete {
                     continue;
                 }

@@ -112,7 +112,9 @@ impl QualityMonitor {
             }
 
             let is_complete = outcome.as_ref().is_ok_and(|response| !response.incomplete);
-            let result = for_alerts(key, outcome, &wanted.segment_signals);
+            let measured_unix_s = Some(jiff::Timestamp::now().as_second());
+            let result =
+                MeasuredQuality { measured_unix_s, ..for_alerts(key, outcome, &wanted.segment_signals) };
             let last_pause = self.measurements.lock().get(&key).map_or(0, |last| last.intervals);
             let intervals = match (is_complete, has_known_metric(&result)) {
                 (false, _) if wanted.has_settings => INTERVALS_AFTER_FAILURE,
@@ -246,6 +248,7 @@ pub fn for_alerts(
         failure: String::new(),
         incomplete: response.incomplete,
         recent: response.recent,
+        measured_unix_s: None,
     }
 }
 

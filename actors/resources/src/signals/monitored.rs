@@ -70,6 +70,8 @@ pub struct Reading {
     pub is_incomplete: bool,
     /// A part of the value is estimated, not measured.
     pub is_estimate: bool,
+    /// The age of a value that comes from a periodic check.
+    pub age_s: Option<i64>,
 }
 
 impl Reading {

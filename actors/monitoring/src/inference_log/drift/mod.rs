@@ -85,6 +85,19 @@ impl InferenceLog {
         found.notes.extend(notes);
         Ok(found)
     }
+
+    /// Makes the check for alerts now, for each logged model that is wanted.
+    pub async fn check_drift(&self, state: &State, is_wanted: impl Fn(&str) -> bool) -> Vec<Drift> {
+        let logged = Vec::from_iter(captures(state).map(|(model, _)| model).filter(|model| is_wanted(model)));
+        let mut checks = Vec::new();
+        for name in logged {
+            let Some(model) = state.models.get(&name) else { continue };
+            let reference = main_reference(state, &name).map(|(_, spec)| json!(spec).to_string());
+            let (found, is_incomplete) = check_model(&self.record, state, name, reference).await;
+            checks.push(to_wire(model.id, &found, is_incomplete));
+        }
+        checks
+    }
 }
 
 impl DriftResults {
@@ -94,18 +107,26 @@ impl DriftResults {
 
     /// The results for the leader's report.
     fn to_wire(&self) -> Vec<Drift> {
-        let to_wire = |(model_id, Check { found, is_incomplete, .. }): (&u64, &Check)| Drift {
-            model_id: *model_id,
-            rows: found.rows,
-            columns: found.columns,
-            named: found.drifted.iter().take(NAMED_MAX).cloned().collect(),
-            drifted: u32::try_from(found.drifted.len()).unwrap_or(u32::MAX),
-            incomplete: *is_incomplete,
-            prediction_factor: found.predictions.factor,
-            prediction_rows: found.predictions.rows,
-            prediction_description: found.predictions.description.clone(),
+        let with_age = |(model_id, check): (&u64, &Check)| Drift {
+            age_s: Some(check.at.elapsed().as_secs()),
+            ..to_wire(*model_id, &check.found, check.is_incomplete)
         };
-        self.with_checks(|checks| checks.iter().map(to_wire).collect())
+        self.with_checks(|checks| checks.iter().map(with_age).collect())
+    }
+}
+
+fn to_wire(model_id: u64, found: &DriftResult, incomplete: bool) -> Drift {
+    Drift {
+        model_id,
+        rows: found.rows,
+        columns: found.columns,
+        named: found.drifted.iter().take(NAMED_MAX).cloned().collect(),
+        drifted: u32::try_from(found.drifted.len()).unwrap_or(u32::MAX),
+        incomplete,
+        prediction_factor: found.predictions.factor,
+        prediction_rows: found.predictions.rows,
+        prediction_description: found.predictions.description.clone(),
+        age_s: None,
     }
 }
 
@@ -145,7 +166,8 @@ fn readings(cluster: &ClusterView<'_>, read: fn(ObjectRef, &Drift) -> Option<Rea
             };
             return Reading { reason: reason.to_owned(), is_incomplete, ..Reading::amount(about, None) };
         };
-        Reading { is_incomplete, ..reading }
+        let age_s = drift_by_model.get(&model.id).and_then(|drift| drift.age_s?.try_into().ok());
+        Reading { is_incomplete, age_s, ..reading }
     };
     cluster.models().map(reading).collect()
 }

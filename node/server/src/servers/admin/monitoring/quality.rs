@@ -131,7 +131,7 @@ async fn measure_in_time(
     }
 }
 
-/// Measures the quality that an alert's condition needs, and puts the results into the nodes' metric `reports` in place
+/// Measures the quality or drift that an alert's condition needs, and puts the results into the nodes' metric `reports` in place
 /// of the leader's periodic ones. This lets an alert be tested before it is applied.
 pub(crate) async fn measure_for_test(
     node: &Node,
@@ -140,6 +140,15 @@ pub(crate) async fn measure_for_test(
     models: &ModelPatterns,
     reports: &mut [NodeReport],
 ) -> Result<(), Status> {
+    if condition.signal.is_drift() {
+        let running = node.running()?;
+        let is_wanted = |name: &str| models.have(name) && condition.covers_model(name);
+        let mut checks = running.inference_log.check_drift(state, is_wanted).await;
+        let live = overview::live(running);
+        for report in reports.iter_mut().filter(|report| live.iter().any(|id| id.get() == report.node_id)) {
+            report.drifts = std::mem::take(&mut checks);
+        }
+    }
     let Some(window) = condition.quality_window() else { return Ok(()) };
     let signals = BTreeSet::from([condition.signal]);
     let mut results = Vec::<MeasuredQuality>::new();
