@@ -120,6 +120,7 @@ GUIDES_RUN = {
     "deploy/python": Example(),
     "deploy/trees": Example(models={"model.ubj": ("x",), "forest.onnx": ("x",)}, given=(NO_CHURN,)),
     "monitor/alerts": Example(),
+    "monitor/bad-data": Example(manifests_of=("monitor/alerts",)),
     "monitor/drift": Example(manifests_of=(LOGGING,)),
     # The background data is drawn about a minute later.
     "monitor/explanations": Example(stop_at="starling get "),

@@ -13,10 +13,10 @@ from unittest import mock
 import numpy as np
 import onnx_file
 import pytest
-import tritonclient.grpc as grpc
 from receivers import StandIn
 from stores import Kafka
 from sum_model import sum_of
+from tritonclient import grpc
 
 from node import Node, eventually
 
@@ -65,9 +65,20 @@ class Failures(BadDataTest):
         self.assertEqual(node.attempt("status", "--exit-code").returncode, 1)
 
         def views(token):
-            commands = [["status"], ["describe", "alert", "bad"], ["get", "alerts"], ["alert", "test", "bad"], ["events"]]
+            commands = [
+                ["status"],
+                ["describe", "alert", "bad"],
+                ["get", "alerts"],
+                ["alert", "test", "bad"],
+                ["events"],
+            ]
             headers = {"Authorization": f"Bearer {token}"}
-            pages = [("/ui/", "rest"), ("/ui/models/fraud", "rest"), ("/ui/alerts/bad", "rest"), ("/metrics", "metrics")]
+            pages = [
+                ("/ui/", "rest"),
+                ("/ui/models/fraud", "rest"),
+                ("/ui/alerts/bad", "rest"),
+                ("/metrics", "metrics"),
+            ]
             return [node.attempt(*command, token=token).stdout for command in commands] + [
                 node.ask("GET", path, headers=headers, port=port)[2].decode() for path, port in pages
             ]
@@ -95,7 +106,7 @@ class Failures(BadDataTest):
     def test_a_new_leader_neither_resolves_nor_repeats_a_notification(self):
         leader = self.start()
         second, third = (self.start("--join", leader.peer) for _ in range(2))
-        eventually("all vote", lambda: leader.run("get", "nodes").count("follower") == 2)
+        eventually("all vote", lambda: "learner" not in leader.run("get", "nodes"))
         receiver = StandIn()
         self.addCleanup(receiver.shutdown)
         url = Path(self.enterContext(tempfile.TemporaryDirectory())) / "url"
@@ -143,7 +154,7 @@ class Failures(BadDataTest):
             kafka.write("in", [(None, json.dumps({field: 1, "name": SECRET}), None)] * count)
 
         def wait_for_dead_letters(count):
-            pattern = rf"\b{count} dead letters"
+            pattern = rf" ms +{count}\b"
             eventually("the node has the report", lambda: re.search(pattern, node.run("describe", "job", "payments")))
 
         write("amount", 1_980)
@@ -265,7 +276,10 @@ class Values(BadDataTest):
         self.learn(send_rows)
         found = eventually("the change is named", lambda: send_rows(25, 100) or findings(node))
         self.assertEqual(found["caller wide local/first"].count("far above"), 3)
-        eventually("its failures count", lambda: send(node, "wide", [[1]], 25, agent="sixth") and "sixth" in str(findings(node)))
+        eventually(
+            "its failures count",
+            lambda: send(node, "wide", [[1]], 25, agent="sixth") and "sixth" in str(findings(node)),
+        )
 
 
 def wide_model():

@@ -6,8 +6,8 @@ import unittest
 
 import numpy as np
 import onnx_file
-import tritonclient.grpc as grpc
 from sum_model import sum_of
+from tritonclient import grpc
 from tritonclient.utils import InferenceServerException
 
 from node import HANG_SECONDS, Node, eventually, listed

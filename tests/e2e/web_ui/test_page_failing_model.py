@@ -32,11 +32,16 @@ class FailingModel(unittest.TestCase):
         self.assertIn("errorRatio is 0%", self.error_ratio(node))
 
         self.assertNotEqual(node.infer("digits", IMAGE)[0], 200)
-        [finding] = eventually("the finding", lambda: json.loads(node.attempt("status", "-o", "json").stdout)["findings"])
+        [finding] = eventually(
+            "the finding", lambda: json.loads(node.attempt("status", "-o", "json").stdout)["findings"]
+        )
         self.assertIn("of 2 requests", finding["why"])
         self.assertTrue(finding["why"].endswith("the errors come from v2"), finding)
         page.goto(f"http://{node.rest}/ui/")
-        expect(page.locator("main")).to_contain_text("v2=100", timeout=20_000)
+        self.assertIn("v2", finding["change"]["words"])
+        expect(page.locator("main")).to_contain_text(finding["change"]["words"], timeout=20_000)
+        page.goto(f"http://{node.rest}/ui/models/digits")
+        expect(page.locator(".plot", has_text="Error rate").first).to_contain_text("v2 100%", timeout=20_000)
 
     def error_ratio(self, node):
         alert = {"apiVersion": "starling/v1", "kind": "Alert", "metadata": {"name": "errors"}}

@@ -55,10 +55,15 @@ pub(super) fn readings(
                 let groups = measured.groups.iter().filter(|group| is_wanted(group, model, per));
                 let age_s =
                     measured.measured_unix_s.map(|at| cluster.now.as_second().saturating_sub(at).max(0));
-                readings.all.extend(groups.map(|group| Reading {
-                    is_incomplete,
-                    age_s,
-                    ..reading(model, group, metric_name)
+                let counts_positives =
+                    metric_name == Signal::LabelCoverage.name() && has_default_label(state, model);
+                readings.all.extend(groups.map(|group| {
+                    let mut reading = Reading { is_incomplete, age_s, ..reading(model, group, metric_name) };
+                    if counts_positives && reading.value.is_some() {
+                        "with `missing`, this is the share of reported positives"
+                            .clone_into(&mut reading.reason);
+                    }
+                    reading
                 }));
                 if !is_incomplete {
                     continue;
@@ -92,6 +97,13 @@ pub(super) fn readings(
     readings.all.sort_by(|one, other| one.about.cmp(&other.about));
     readings.all.dedup_by(|one, other| one.about == other.about);
     readings
+}
+
+fn has_default_label(state: &State, model: &Model) -> bool {
+    let quality = all_named(state, KIND).find(|quality| quality.key.name.as_str() == model.name.as_str());
+    let document =
+        quality.and_then(|quality| serde_json::from_str::<serde_json::Value>(&quality.document).ok());
+    document.is_some_and(|document| !document["spec"]["missing"].is_null())
 }
 
 fn is_wanted(group: &QualityGroup, model: &Model, per: Per) -> bool {

@@ -133,7 +133,9 @@ impl Reading {
                 let (low, high) = self.interval.unwrap_or((value, value));
                 let [value, low, high] = [value, low, high].map(|number| unit.format_amount(number));
                 let rows = if signal == Signal::LabelCoverage { "rows" } else { "labeled rows" };
-                format!("{name} is {value} ({low} to {high}), of {} {rows}{caveat}", self.requests)
+                let reason =
+                    if self.reason.is_empty() { String::new() } else { format!(": {}", self.reason) };
+                format!("{name} is {value} ({low} to {high}), of {} {rows}{caveat}{reason}", self.requests)
             }
             (Some(value), unit) if signal.is_usage() => {
                 let detail = if signal == Signal::VersionCpu { "cores" } else { &self.reason };

@@ -13,14 +13,22 @@ use crate::lookups::LookupRecord;
 use crate::request_schema::RequestSchema;
 use crate::routing::router::Routed;
 
-/// In the text of a refusal, an input's name follows one of these. Those for a missing input come first.
-const BEFORE_NAMES: [&str; 5] =
-    ["missing required input(s) ['", "lacks input '", "field '", "input '", "did you mean '"];
+/// In the text of a refusal, an input's name stands between one of these pairs. Those for a missing input come first.
+const AROUND_NAMES: [(&str, &str); 6] = [
+    ("missing required input(s) ['", "'"),
+    ("lacks input '", "'"),
+    ("--map COLUMN=", " maps a field"),
+    ("field '", "'"),
+    ("input '", "'"),
+    ("did you mean '", "'"),
+];
 
 /// The input that a refusal is about. Only a name from the schema is returned, so it cannot be a caller's data.
 pub fn input_in_refusal<'a>(schema: &RequestSchema, refusal: &'a str) -> Option<&'a str> {
-    let after_prefixes = BEFORE_NAMES.into_iter().flat_map(|prefix| refusal.split(prefix).skip(1));
-    after_prefixes.filter_map(|rest| Some(rest.split_once('\'')?.0)).find(|name| schema.knows(name))
+    let names_between = |(before, after): (&'static str, &'static str)| {
+        refusal.split(before).skip(1).filter_map(move |rest| Some(rest.split_once(after)?.0))
+    };
+    AROUND_NAMES.into_iter().flat_map(names_between).find(|name| schema.knows(name))
 }
 
 impl Inference {
