@@ -8,17 +8,17 @@ use datafusion::arrow::array::{Array, ArrayRef, Int64Array};
 use parking_lot::Mutex;
 use starling_statistics::quality::{Coverage, QualityQuery, RatioTerm, RecentRows};
 
+use super::Periods;
 use super::bins::Bins;
 use super::codes::{Codes, Dictionary, NONE, VALUES_MAX};
 use super::custom::{Cell, CustomMetrics, FieldValues};
-use super::keys::{FastMap, combined, for_each_key, with_row};
+use super::keys::{FastMap, for_each_key, with_row};
 use super::label_entries::LabelMatch;
+use super::label_join::{LabelJoin, MatchCounts, only_if};
 use super::labels::LabelIndex;
 use super::outputs::{ChosenOutputs, OutputBatch, Predictions};
 use super::unit::Unit;
-use super::{Budget, HashFunction, Periods, integers};
 use crate::RowsError;
-use crate::inference_log::reruns::SupersededRuns;
 use crate::inference_log::scan::{LogBatch, LogField, RowGroup, for_each_batch};
 use crate::quality::score_range::{largest, reaches};
 
@@ -109,18 +109,6 @@ impl VersionRows {
     }
 }
 
-/// Numbers of predictions that have no label of their own, by the cause.
-#[derive(Debug, Default)]
-pub(super) struct Unlabelled {
-    /// The prediction is younger than the label window (`after`).
-    pub pending: u64,
-    pub without_key: u64,
-    /// The join key has labels, but none within the label window.
-    pub other_time: u64,
-    /// The join key has different labels for the same time.
-    pub conflict: u64,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct JoinedRows {
     pub versions: Dictionary,
@@ -130,11 +118,9 @@ pub(super) struct JoinedRows {
     pub labelled: Vec<VersionRows>,
     /// Each row is counted once [`BY_CLASS`], and once for each segment field.
     pub counts: FastMap<GroupKey, JoinCounts>,
-    pub unlabelled: Unlabelled,
+    pub matches: MatchCounts,
     /// The scores with and without a label, by the number of the version.
     pub scores: FastMap<u16, Coverage>,
-    /// The number of predictions that are followed by several different labels.
-    pub ambiguous: u64,
     /// Counts of the newest predictions, with or without a label, by the name of the version.
     pub recent: BTreeMap<String, RecentRows>,
 }
@@ -156,10 +142,6 @@ impl JoinedRows {
             all.labelled.merge(sums.labelled);
             all.unlabelled.merge(sums.unlabelled);
         }
-        self.ambiguous += batch.ambiguous;
-        self.unlabelled.without_key += batch.unlabelled.without_key;
-        self.unlabelled.other_time += batch.unlabelled.other_time;
-        self.unlabelled.conflict += batch.unlabelled.conflict;
     }
 }
 
@@ -177,17 +159,13 @@ struct MeasuredRows {
 #[derive(Default)]
 struct BatchCounts {
     counts: FastMap<GroupKey, JoinCounts>,
-    unlabelled: Unlabelled,
     scores: FastMap<u16, Coverage>,
-    ambiguous: u64,
 }
 
 pub(super) struct Join<'a> {
     pub query: &'a QualityQuery,
     pub periods: Periods<'a>,
-    /// Predictions up to this time are old enough for their labels to have arrived.
-    pub complete_until: i64,
-    pub key: &'a [LogField],
+    pub label_join: &'a LabelJoin<'a>,
     /// Rows without a unit have their key as their unit.
     pub unit: &'a Unit,
     pub segments: Vec<LogField>,
@@ -196,41 +174,23 @@ pub(super) struct Join<'a> {
     pub outputs: &'a ChosenOutputs,
     pub custom: &'a CustomMetrics,
     pub labels: &'a LabelIndex,
-    /// The default label for predictions without one, as an index into the values of `labels`.
-    pub missing: Option<u32>,
-    pub hash: &'a HashFunction,
     /// Whether two versions are compared. Then the rows of all versions count, and keep their `LogPosition` for replay.
     pub is_comparison: bool,
-    pub superseded: &'a SupersededRuns,
-    pub budget: &'a Budget,
 }
-
-/// The fields that every join reads, before the key, the segments and the outputs.
-const FIXED_FIELDS: usize = 10;
 
 impl Join<'_> {
     pub(super) fn run(&self, groups: &[RowGroup]) -> Result<JoinedRows, RowsError> {
-        // An unneeded field gets the empty name, which matches no column. It keeps its position, but is not read.
-        let only_if = |is_needed: bool, name: &str| LogField::column(if is_needed { name } else { "" });
-        let [job, run] = SupersededRuns::fields()
-            .map(|it| if self.superseded.is_empty() { LogField::column("") } else { it });
-        let fixed: [LogField; FIXED_FIELDS] = [
-            LogField::column("time"),
-            LogField::column("outcome").with_dictionary(),
+        let fixed = [
             LogField::column("version").with_dictionary(),
-            only_if(self.is_comparison || self.labels.rules.is_per_request, "row"),
-            only_if(self.is_comparison, "decision"),
+            only_if(self.is_comparison, LogField::column("decision")),
             self.unit.field(),
-            LogField::column("rank"),
-            LogField::column("item_key"),
-            job,
-            run,
         ];
-
         let segments = self.segments.iter().cloned().map(LogField::with_dictionary);
-        let fields: Vec<LogField> = fixed
+        let fields: Vec<LogField> = self
+            .label_join
+            .fields(self.is_comparison)
             .into_iter()
-            .chain(self.key.iter().cloned())
+            .chain(fixed)
             .chain(segments)
             .chain(self.custom.fields.iter().cloned())
             .chain(self.outputs.fields())
@@ -245,40 +205,24 @@ impl Join<'_> {
     /// Joins one batch of the row group `group`. Batches run in parallel, so `joined` is locked only to number the
     /// values and to merge the results. `row` is an index into the batch, and `at` into its measured rows.
     fn add(&self, group: usize, batch: &LogBatch, joined: &Mutex<JoinedRows>) -> Result<(), RowsError> {
-        let [time, outcome, version, row, decision, unit, rank, item_key, job, run, others @ ..] =
-            &batch.fields[..]
-        else {
-            return Ok(());
-        };
-        let (Some(time), Some(outcome), Some(version)) = (time.first(), outcome.first(), version.first())
-        else {
-            return Ok(());
-        };
-        let times = integers(time)?;
+        let Some(mut predictions) = self.label_join.read(batch)? else { return Ok(()) };
+        let [version, decision, unit, others @ ..] = predictions.others else { return Ok(()) };
+        let Some(version) = version.first() else { return Ok(()) };
         let versions = Codes::new(version)?;
-        let times: &[i64] = times.values();
-        let (key, others) = others.split_at(self.key.len());
+        self.leave_out_other_versions(&mut predictions.is_wanted, &versions);
+
+        let times: &[i64] = predictions.times.values();
         let (segments, others) = others.split_at(self.segments.len());
         let (custom, outputs) = others.split_at(self.custom.fields.len());
-        let mut is_wanted = self.wanted_rows(&Codes::new(outcome)?, &versions);
         let outputs = self.outputs.batch(outputs)?;
-        // A row with a rank but no item key was not returned to the caller, so it must not get even the default label.
-        if let Some((ranks, keys)) = rank.first().zip(item_key.first()) {
-            is_wanted
-                .iter_mut()
-                .enumerate()
-                .for_each(|(row, it)| *it &= ranks.is_null(row) || keys.is_valid(row));
-        }
-        self.superseded.leave_out(&mut is_wanted, job, run);
-        self.count_recent(times, &is_wanted, &versions, &outputs, joined);
-        let mut pending = 0;
-        let rows = self.measured_rows(times, &is_wanted, &mut pending);
+        self.count_recent(times, &predictions.is_wanted, &versions, &outputs, joined);
+        let (rows, pending) = self.label_join.measured_rows(&predictions);
         if rows.is_empty() && pending == 0 {
             return Ok(());
         }
         let segments = self.segment_codes(segments)?;
-        let row_indexes = row.first().map(integers).transpose()?;
-        let (keys, label_matches) = self.look_up(key, row_indexes.as_ref(), times, &rows)?;
+        let row_indexes = predictions.row_indexes.as_ref();
+        let (keys, label_matches) = self.label_join.look_up(predictions.key, row_indexes, times, &rows)?;
         let custom = custom.iter().map(|types| FieldValues::new(types)).collect::<Result<Vec<_>, _>>()?;
         let units = self.unit.for_rows(unit, times.len())?;
 
@@ -297,14 +241,13 @@ impl Join<'_> {
         let measured = MeasuredRows { rows, label_matches, versions, classes, segments };
         let counted = self.count(&measured, times, &outputs);
         let MeasuredRows { rows, label_matches, versions, classes, segments } = measured;
-        let labelled = |at: usize| Some((at, rows[at] as usize, self.label(label_matches[at])?));
+        let labelled = |at: usize| Some((at, rows[at] as usize, self.label_join.label(label_matches[at])?));
         let labelled_rows = Vec::from_iter((0..rows.len()).filter_map(labelled));
-        let ids =
-            decision.first().map(|decision| prediction_ids(decision, row_indexes.as_ref())).transpose()?;
+        let ids = decision.first().map(|decision| prediction_ids(decision, row_indexes)).transpose()?;
 
         let mut shared = joined.lock();
         shared.add_counts(counted);
-        shared.unlabelled.pending += pending;
+        shared.matches.add(&label_matches, pending);
         // Stores the labelled rows, and charges their memory to the budget.
         let known = shared.versions.texts().count();
         shared.labelled.resize_with(known, VersionRows::default);
@@ -337,22 +280,16 @@ impl Join<'_> {
                 position,
             }));
         }
-        self.budget.take(bytes(&shared) - before + custom_bytes)
+        self.label_join.budget.take(bytes(&shared) - before + custom_bytes)
     }
 
     fn count(&self, measured: &MeasuredRows, times: &[i64], outputs: &OutputBatch<'_>) -> BatchCounts {
         let MeasuredRows { rows, label_matches, versions, classes, segments } = measured;
         let threshold = self.query.threshold.unwrap_or(0.5);
         let mut counted = BatchCounts::default();
-        let BatchCounts { counts, unlabelled, scores, ambiguous } = &mut counted;
+        let BatchCounts { counts, scores } = &mut counted;
         for (at, (&row, &label_match)) in rows.iter().zip(label_matches).enumerate() {
             let row = row as usize;
-            unlabelled.without_key += u64::from(label_match.is_none());
-            unlabelled.other_time += u64::from(label_match == Some(LabelMatch::OtherTime));
-            unlabelled.conflict += u64::from(label_match == Some(LabelMatch::Conflict));
-            *ambiguous +=
-                u64::from(matches!(label_match, Some(LabelMatch::Label { is_ambiguous: true, .. })));
-
             let class = match classes[at] {
                 NONE => match outputs.score(row).1 {
                     [score] => FIRST_COLUMN + u16::from(reaches(*score, threshold)),
@@ -365,7 +302,7 @@ impl Join<'_> {
                 rows: 1,
                 labelled: u64::from(matches!(label_match, Some(LabelMatch::Label { .. }))),
             };
-            if self.missing.is_none() {
+            if self.label_join.missing.is_none() {
                 let sums = scores.entry(versions[at]).or_default();
                 let sums = if row_counts.labelled > 0 { &mut sums.labelled } else { &mut sums.unlabelled };
                 sums.add(match outputs.score(row).1 {
@@ -389,15 +326,6 @@ impl Join<'_> {
         counted
     }
 
-    /// The label that a row is measured with, as an index into the values of `labels`.
-    pub(super) fn label(&self, label_match: Option<LabelMatch>) -> Option<u32> {
-        match label_match? {
-            LabelMatch::Label { value, .. } => Some(value),
-            LabelMatch::Nothing | LabelMatch::OtherTime => self.missing,
-            LabelMatch::Conflict => None,
-        }
-    }
-
     /// `segments` has the arrays of each segment field, one for each of its types.
     pub(super) fn segment_codes(&self, segments: &[Vec<ArrayRef>]) -> Result<Vec<Vec<Codes>>, RowsError> {
         let codes = |(types, bins): (&Vec<ArrayRef>, &Option<Bins>)| match bins {
@@ -407,9 +335,7 @@ impl Join<'_> {
         segments.iter().zip(&self.bins).map(codes).collect()
     }
 
-    /// For each row, whether it is a successful prediction of a version that is measured.
-    fn wanted_rows(&self, outcomes: &Codes, versions: &Codes) -> Vec<bool> {
-        let mut is_wanted = outcomes.is_any_of(&["OK"]);
+    fn leave_out_other_versions(&self, is_wanted: &mut [bool], versions: &Codes) {
         if !self.query.versions.is_empty() && !self.is_comparison {
             let matches_versions = versions.is_any_of(&self.query.versions);
             is_wanted
@@ -417,7 +343,6 @@ impl Join<'_> {
                 .zip(matches_versions)
                 .for_each(|(is_wanted, is_of_version)| *is_wanted &= is_of_version);
         }
-        is_wanted
     }
 
     fn count_recent(
@@ -442,49 +367,6 @@ impl Join<'_> {
             all.rows += counted.rows;
             all.non_finite_rows += counted.non_finite_rows;
         }
-    }
-
-    /// The wanted predictions in the time range that are old enough.
-    fn measured_rows(&self, times: &[i64], is_wanted: &[bool], pending: &mut u64) -> Vec<u32> {
-        let mut rows = Vec::with_capacity(times.len());
-        for (row, time) in times.iter().enumerate() {
-            if is_wanted[row] && (self.query.from_us..self.query.until_us).contains(time) {
-                if *time <= self.complete_until { rows.push(row as u32) } else { *pending += 1 }
-            }
-        }
-        rows
-    }
-
-    /// Returns the key of every row of the batch, and the label of each of `rows`; `None` if a row has no key.
-    #[allow(clippy::type_complexity)]
-    pub(super) fn look_up(
-        &self,
-        key: &[Vec<ArrayRef>],
-        row_indexes: Option<&Int64Array>,
-        times: &[i64],
-        rows: &[u32],
-    ) -> Result<(Vec<Option<u64>>, Vec<Option<LabelMatch>>), RowsError> {
-        let labels = self.labels;
-        let mut keys = None;
-        for (field, types) in labels.key_fields.iter().zip(key) {
-            // Prediction ids and request ids are never hashed.
-            let field_keys = if labels.rules.is_per_request {
-                field.plain(types, times.len())
-            } else {
-                field.logged(types, times.len(), self.hash)
-            };
-            keys = Some(combined(keys, field_keys?));
-        }
-        let mut keys = keys.unwrap_or_default();
-        let row_indexes = if labels.has_rows { row_indexes } else { None };
-        let find = |row: &u32| {
-            let row = *row as usize;
-            let key = keys.get_mut(row)?.as_mut()?;
-            *key = row_indexes.map_or(*key, |row_indexes| with_row(*key, row_indexes.value(row)));
-            Some(labels.entries.find(*key, times[row]))
-        };
-        let label_matches = rows.iter().map(find).collect();
-        Ok((keys, label_matches))
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use starling_statistics::quality::{ClassCoverage, LabelCounts, QualityQuery};
+use starling_statistics::quality::{ClassCoverage, LabelCounts, QualityQuery, RecentRows};
 
 use super::join::{BY_CLASS, FIRST_COLUMN, JoinCounts, JoinedRows};
 use super::key_fields::KeyField;
+use super::label_join::MatchCounts;
 use super::label_times::TimeReader;
 use super::labels::LabelIndex;
 
@@ -16,14 +17,13 @@ pub(super) fn build(
     query: &QualityQuery,
     labels: &LabelIndex,
     counts: &LabelCounts,
-    joined: &JoinedRows,
+    matches: &MatchCounts,
+    recent: &BTreeMap<String, RecentRows>,
 ) -> Vec<String> {
     let mut notes = labels.notes.clone();
-    let total = joined.total();
-    let unlabelled = &joined.unlabelled;
     let by = query.labels.as_ref().map_or_else(|| "decision".to_owned(), |table| table.by.join("' and '"));
 
-    for (version, recent) in joined.recent.iter().filter(|(_, recent)| recent.non_finite_rows > 0) {
+    for (version, recent) in recent.iter().filter(|(_, recent)| recent.non_finite_rows > 0) {
         let non_finite = recent.non_finite_rows;
         let rows = recent.rows;
         notes.push(format!(
@@ -31,26 +31,26 @@ pub(super) fn build(
         ));
     }
 
-    if unlabelled.without_key > 0 {
-        let rows = unlabelled.without_key;
+    if matches.without_key > 0 {
+        let rows = matches.without_key;
         notes.push(format!("{rows} predictions cannot have a label, because their requests had no '{by}'."));
     }
 
-    if unlabelled.conflict > 0 {
+    if matches.conflict > 0 {
         let (when, advice) = match labels.times {
             Some(_) => (" for the same time", ""),
             None => ("", "; with `labels.time` the newest label counts"),
         };
         notes.push(format!(
             "{} predictions are left out because the label table has duplicate keys with different labels{when}{advice}.",
-            unlabelled.conflict
+            matches.conflict
         ));
     }
 
-    if joined.ambiguous > 0 && query.labels.as_ref().is_some_and(|table| table.pick.is_none()) {
+    if matches.ambiguous > 0 && query.labels.as_ref().is_some_and(|table| table.pick.is_none()) {
         notes.push(format!(
             "{} predictions are followed by several different labels, and the newest counts. Set `labels.pick` to first or newest, or add the field that distinguishes them to `labels.by`.",
-            joined.ambiguous
+            matches.ambiguous
         ));
     }
 
@@ -72,7 +72,7 @@ pub(super) fn build(
         ));
     }
 
-    if total.labelled > 0 || unlabelled.conflict > 0 || total.rows == unlabelled.without_key {
+    if matches.labelled > 0 || matches.conflict > 0 || matches.rows == matches.without_key {
         return notes;
     }
 
@@ -80,9 +80,9 @@ pub(super) fn build(
         (None, 0) => "No labels have been sent as feedback.".to_owned(),
         (None, count) => format!("None of the {count} labels that were sent is for a prediction in this time."),
         (Some(_), 0) => "The label table has no labels.".to_owned(),
-        (Some(_), _) if unlabelled.other_time > 0 => format!(
+        (Some(_), _) if matches.other_time > 0 => format!(
             "{} predictions have labels with their key, but none whose time is after the prediction and within `after`.",
-            unlabelled.other_time
+            matches.other_time
         ),
         (Some(_), count) => format!(
             "None of the {count} labels matches a prediction by '{by}'{}. The label table has the key as {}, and the inference log as {}.",

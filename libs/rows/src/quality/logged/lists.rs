@@ -103,7 +103,8 @@ pub(super) async fn report(
         let gains = request.gains(&join.labels.values);
         report.unusable_rows += u64::from(gains.is_none() && labels().all(|label| label.is_some()));
         // Without a default label, nothing is known of a request whose returned items have all been erased.
-        let gains = gains.filter(|gains| !gains.is_empty() || request.has_failed || join.missing.is_some());
+        let gains = gains
+            .filter(|gains| !gains.is_empty() || request.has_failed || join.label_join.missing.is_some());
         request.scores = gains.map(|gains| ListScores::new(&gains, ranking.k));
     }
 
@@ -119,7 +120,7 @@ pub(super) async fn report(
     report.notes.extend((partly_labelled > 0).then(|| {
         format!("{partly_labelled} requests are left out, because only some of their items have a label; if only clicks are reported, set `missing: 0`.")
     }));
-    let (near_misses, notes) = near_misses::find(join.labels, join.key, groups)?;
+    let (near_misses, notes) = near_misses::find(join.labels, &join.label_join.key, groups)?;
     report.notes.extend(notes);
 
     match pair {
@@ -161,7 +162,7 @@ fn read(
         .map(LogField::column)
         .into_iter()
         .chain(coded);
-    let fields = fields.chain([join.unit.field()]).chain(join.key.iter().cloned());
+    let fields = fields.chain([join.unit.field()]).chain(join.label_join.key.iter().cloned());
     let fields = Vec::from_iter(fields.chain(join.segments.iter().cloned().map(LogField::with_dictionary)));
     let segments = join.segments.iter().map(|_| Dictionary::default()).collect();
     let all = Mutex::new(Requests { segments, ..Requests::default() });
@@ -211,10 +212,10 @@ fn add(
     let (rows, pending): (Vec<u32>, Vec<u32>) = (0..batch.rows)
         .filter(is_relevant)
         .map(|row| row as u32)
-        .partition(|row| times.value(*row as usize) <= join.complete_until);
+        .partition(|row| times.value(*row as usize) <= join.label_join.complete_until);
 
-    let (key, segments) = others.split_at(join.key.len());
-    let (_, found) = join.look_up(key, Some(&indexes), times.values(), &rows)?;
+    let (key, segments) = others.split_at(join.label_join.key.len());
+    let (_, found) = join.label_join.look_up(key, Some(&indexes), times.values(), &rows)?;
     let units = join.unit.for_rows(unit, batch.rows)?;
     let segments = join.segment_codes(segments)?;
     let mut all = all.lock();
@@ -247,10 +248,12 @@ fn add(
 
         request.has_own_label |= matches!(found, Some(LabelMatch::Label { .. }));
         request.has_conflict |= found == Some(LabelMatch::Conflict);
-        request.items.push((rank, join.label(found)));
+        request.items.push((rank, join.label_join.label(found)));
     }
 
-    join.budget.take((all.by_id.len() + all.pending.len() - known) * REQUEST_BYTES + rows.len() * ITEM_BYTES)
+    join.label_join
+        .budget
+        .take((all.by_id.len() + all.pending.len() - known) * REQUEST_BYTES + rows.len() * ITEM_BYTES)
 }
 
 /// Measures each version on the requests that it has served.

@@ -21,6 +21,7 @@ mod join_notes;
 mod key_fields;
 mod keys;
 mod label_entries;
+mod label_join;
 mod label_times;
 mod labels;
 mod lists;
@@ -40,9 +41,7 @@ use std::time::Duration;
 use datafusion::arrow::array::{ArrayRef, AsArray, Int64Array};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Int64Type};
-use starling_statistics::quality::LabelTable;
 use starling_statistics::quality::{Period, QualityQuery, QualityReport, Task, UnusableCause};
-use starling_tensors::names::are_same_name;
 use tokio::task::block_in_place;
 
 use self::bins::Bins;
@@ -51,13 +50,12 @@ pub use self::comparison::{ModelLoader, Pair};
 use self::custom::CustomMetrics;
 pub use self::custom::{Formula, FormulaError};
 use self::join::{Join, JoinedRows};
-use self::labels::{JoinRules, LabelIndex};
+use self::label_join::LabelJoin;
 use self::outputs::ChosenOutputs;
 use self::reading::QueryReader;
+use crate::RowsError;
 use crate::inference_log::query::LoggedTables;
-use crate::inference_log::reruns::SupersededRuns;
 use crate::inference_log::scan::{LogField, LogFiles, RowGroup};
-use crate::{RowsError, memory};
 
 const SEGMENTS_MAX: usize = 8;
 const NO_LABELS: &str = "no prediction has a label";
@@ -109,7 +107,6 @@ impl QualityMeasurement<'_> {
             return Err(RowsError::Refused(format!("segments: there may be at most {SEGMENTS_MAX} fields")));
         }
         let periods = Periods(&query.periods);
-        let key = self.key_fields()?;
         let segments: Vec<LogField> = if pair.is_none() {
             query.segments.iter().map(|name| log.find("segments", name)).collect::<Result<_, _>>()?
         } else {
@@ -120,66 +117,56 @@ impl QualityMeasurement<'_> {
             None => ChosenOutputs::among(&log.fields_of("outputs"), query, self.names)?,
         };
 
-        let rules = self.join_rules(&key);
-        let budget = Budget { used: AtomicUsize::new(0), limit: memory::for_queries() };
-        let mut labels = match &query.labels {
-            Some(table) => Box::pin(LabelIndex::from_table(table, rules, &budget)).await?,
-            None => Box::pin(LabelIndex::from_feedback(self.recording, rules, &budget)).await?,
-        };
-        let missing = query.missing.as_ref().and_then(|missing| labels.intern(missing));
-        let groups = log.row_groups(query.from_us..query.until_us.max(query.now_us)).await?;
-        let bins = self.bins(&segments, &groups)?;
-        let superseded = Box::pin(SupersededRuns::in_log(log, query.from_us)).await?;
-        let unit = unit::choose(self, &key, &groups, pair.is_some())?;
+        // The newest predictions are read too, to count those that are not finite.
+        let scanned = query.from_us..query.until_us.max(query.now_us);
+        let mut label_join =
+            Box::pin(LabelJoin::open(query, self.recording, log, &self.hash, scanned)).await?;
+        let LabelJoin { key, labels, groups, superseded, .. } = &label_join;
+        let bins = self.bins(&segments, groups)?;
+        let unit = unit::choose(self, key, groups, pair.is_some())?;
         let custom = CustomMetrics::new(self);
         let join = Join {
+            label_join: &label_join,
             custom: &custom,
-            superseded: &superseded,
             bins,
             query,
             periods,
-            complete_until: query.now_us.saturating_sub(query.after.map_or(0, micros)),
-            key: &key,
             unit: &unit,
             segments,
             outputs: &outputs,
-            labels: &labels,
-            missing,
-            hash: &self.hash,
+            labels,
             is_comparison: pair.is_some(),
-            budget: &budget,
         };
         if let Some(ranking) = &query.ranking {
-            return Box::pin(lists::report(self, ranking, &join, &groups, pair)).await;
+            return Box::pin(lists::report(self, ranking, &join, groups, pair)).await;
         }
-        let joined = join.run(&groups)?;
+        let joined = join.run(groups)?;
 
         let counts = labels.counts();
         let mut report = QualityReport {
             task: Some(self.likely_task(&outputs, &joined)),
-            pending_rows: joined.unlabelled.pending,
+            pending_rows: joined.matches.pending,
             recent: joined.recent.clone(),
             labels: Some(counts),
             custom_names: custom.names.clone(),
-            unusable_rows: joined.unlabelled.without_key + joined.unlabelled.conflict,
-            notes: join_notes::build(query, &labels, &counts, &joined),
+            unusable_rows: joined.matches.without_key + joined.matches.conflict,
+            notes: join_notes::build(query, labels, &counts, &joined.matches, &joined.recent),
             ..QualityReport::default()
         };
         let uneven = join_notes::uneven_coverage(&joined);
         report.is_coverage_uneven = !uneven.is_empty();
         report.notes.extend(uneven.into_iter().chain(superseded.note()));
-        let (near_misses, notes) = near_misses::find(&labels, &key, &groups)?;
+        let (near_misses, notes) = near_misses::find(labels, key, groups)?;
         report.notes.extend(notes);
         report.notes.extend(outputs.guesses(query, self.names));
         if let Some(pair) = pair {
             report.notes.extend(unit.note());
-            let causes = [
-                (UnusableCause::NearMiss, near_misses),
-                (UnusableCause::Conflict, joined.unlabelled.conflict),
-            ];
-            Box::pin(comparison::add_to(&mut report, self, pair, &join, &groups, joined, &causes)).await?;
+            let causes =
+                [(UnusableCause::NearMiss, near_misses), (UnusableCause::Conflict, joined.matches.conflict)];
+            Box::pin(comparison::add_to(&mut report, self, pair, &join, groups, joined, &causes)).await?;
         } else {
             // Frees the label entries, because the metrics need the memory.
+            let labels = &mut label_join.labels;
             drop(std::mem::take(&mut labels.entries));
             let values = joined.labelled.iter().flat_map(|version| &version.rows).map(|row| row.label);
             let reader =
@@ -189,36 +176,6 @@ impl QualityMeasurement<'_> {
         let mut seen = HashSet::new();
         report.notes.retain(|note| seen.insert(note.clone()));
         Ok(report)
-    }
-
-    fn key_fields(&self) -> Result<Vec<LogField>, RowsError> {
-        match &self.query.labels {
-            Some(table) => table.logged_as.iter().map(|name| self.log.find("labels.by", name)).collect(),
-            None => Ok(vec![LogField::column("decision")]),
-        }
-    }
-
-    fn join_rules(&self, key: &[LogField]) -> JoinRules {
-        let query = self.query;
-        let is_number =
-            |field: &LogField| self.log.types_of(field).iter().any(|data_type| data_type.is_numeric());
-        let version_classes =
-            query.version_classes.values().flatten().flat_map(|it| it.classes.iter().chain(&it.picked));
-        let classes = query.classes.iter().chain(version_classes);
-        let zone_of = |table: &LabelTable, field: &str| {
-            let input = field.strip_prefix("inputs.").unwrap_or(field);
-            let own = query.input_zones.iter().find(|(name, _)| are_same_name(name, input));
-            crate::times::zone(own.map(|(_, zone)| zone).or(table.time_zone.as_ref())?)
-        };
-        let zones = query.labels.iter().flat_map(|table| table.logged_as.iter().map(|it| zone_of(table, it)));
-        JoinRules {
-            zones: zones.collect(),
-            are_logged_as_numbers: key.iter().map(is_number).collect(),
-            is_per_request: ["decision", "request_id"].iter().any(|id| key == [LogField::column(id)]),
-            classes: classes.chain(&query.positive).chain(&query.missing).cloned().collect(),
-            times: query.from_us..query.until_us,
-            after: query.after.filter(|after| !after.is_zero()).map_or(i64::MAX, micros),
-        }
     }
 
     fn bins(&self, segments: &[LogField], groups: &[RowGroup]) -> Result<Vec<Option<Bins>>, RowsError> {
