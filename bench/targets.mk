@@ -25,7 +25,7 @@ bench-record: release packages-interop packages-datafusion ## Measure a query ov
 	    python3 bench/tables/record.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
 
 .PHONY: bench-quality
-bench-quality: release packages-interop packages-duckdb ## Measure `starling quality` on ten million predictions beside the same join and AUC in DuckDB
+bench-quality: release packages-interop packages-duckdb ## Measure `starling quality` on ten million predictions beside the same join and AUC in DuckDB, and the export of a training set
 	PYTHONPATH=$(CACHE)/interop:$(CACHE)/duckdb \
 	    python3 bench/tables/quality.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
 

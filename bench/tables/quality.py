@@ -3,6 +3,8 @@
 python3 quality.py STARLING [--quick]
 
 Each customer is scored ten times and has a label, so all rows are measured, in each version and each of 8 countries.
+
+A second model has 2 million predictions, and its table has only the positive labels. Its training set is exported with `ground_truth`.
 """
 
 import json
@@ -28,6 +30,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests/support"))
 from node import Node
 
 ROWS, ROUNDS = (200_000, 1) if "--quick" in sys.argv else (10_000_000, 5)
+EXPORTED_ROWS = min(ROWS, 2_000_000)
 FILES = 10
 WEEK_US = 7 * 86_400_000_000
 REPEATS = 10
@@ -47,7 +50,7 @@ SELECT version || coalesce(country, ''), sum(positives * below) / sum(positives)
 """
 
 
-def deploy(node: Any, folder: Path, model: str) -> Path:
+def deploy(node: Any, folder: Path, model: str, **quality: Any) -> Path:
     """Returns the model's table, which has one prediction."""
     features = np.array([[0.0], [1.0]], np.float32)
     onnx = to_onnx(LogisticRegression().fit(features, [0, 1]), features, options={"zipmap": False})
@@ -58,7 +61,7 @@ def deploy(node: Any, folder: Path, model: str) -> Path:
         "route": {"v1": "100%"},
         "capture": {},
         "passThrough": ["customer_id", "country"],
-        "quality": {"labels": labels, "segments": ["country"]},
+        "quality": {"labels": labels, "segments": ["country"]} | quality,
     }
     manifest = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": model}, "spec": spec}
     (folder / "model.json").write_text(json.dumps(manifest))
@@ -71,8 +74,8 @@ def deploy(node: Any, folder: Path, model: str) -> Path:
     return Path(node.data / "record/tables" / model)
 
 
-def fill(table: Path, labels: Path, rows: int) -> None:
-    """Adds files to the Delta table, and writes a label for each customer."""
+def fill(table: Path, labels: Path, rows: int, has_requests: bool = False) -> None:
+    """Adds files to the Delta table, and writes a label for each customer. `has_requests` adds ids and inputs."""
     (first,) = table.glob("*.parquet")
     schema, random, count = pq.read_schema(first), np.random.default_rng(1), rows // FILES
     customers, added = random.permutation(rows).reshape(FILES, count) // REPEATS, []
@@ -93,6 +96,16 @@ def fill(table: Path, labels: Path, rows: int) -> None:
                 [pa.array((scores > 0.5).astype(np.int64)), both], ["label", "probabilities"]
             ),
         }
+        if has_requests:
+            inputs = pa.FixedSizeListArray.from_arrays(scores, 1)
+            (field,) = schema.field("inputs").type
+            known |= {
+                "decision": pa.array([f"Aek{id_:015x}" for id_ in random.integers(0, 2**60, count)]),
+                "row": pa.repeat(0, count),
+                "inputs": pa.StructArray.from_arrays(
+                    [inputs if pa.types.is_nested(field.type) else scores], [field.name]
+                ),
+            }
         columns = [
             known[field.name].cast(field.type) if field.name in known else pa.nulls(count, field.type)
             for field in schema
@@ -150,6 +163,42 @@ def peak_mebibytes(node: Any, model: str) -> float:
     return peak / 1024
 
 
+def seconds_of_export(node: Any, sql: str, out: Path) -> float:
+    started = time.monotonic()
+    status, _, body = node.ask(
+        "POST", "/v1/query", json.dumps({"sql": sql, "format": "parquet", "timeout_seconds": 600}), timeout=600
+    )
+    assert status == 200, body
+    out.write_bytes(body)
+    return time.monotonic() - started
+
+
+def measure_export(node: Any, folder: Path) -> None:
+    """With `missing`, `ground_truth` is as long as the log. The node has the default memory for queries."""
+    model, labels, out = "fraud", folder / "fraud.parquet", folder / "training.parquet"
+    fill(deploy(node, folder, model, after="1ms", missing=0), labels, EXPORTED_ROWS, has_requests=True)
+    positives = pq.read_table(labels, filters=[("churned", "=", 1)])
+    pq.write_table(positives, labels)
+
+    rounds = []
+    for _ in range(ROUNDS):
+        report, _ = starling(node, model)
+        plain = seconds_of_export(node, f"SELECT inputs.* FROM {model}", out)
+        joined = seconds_of_export(
+            node, f"SELECT inputs.*, label FROM {model} JOIN ground_truth USING (decision, row)", out
+        )
+        exported = pq.read_table(out)["label"].to_numpy()
+        # `deploy` has logged one more prediction.
+        assert (len(exported), (exported == "1").sum()) == (EXPORTED_ROWS + 1, len(positives) * REPEATS)
+        rounds.append((joined, report, plain, joined / (report + plain)))
+    joined, report, plain, ratio = (statistics.median(column) for column in zip(*rounds, strict=True))
+    print(
+        f"{EXPORTED_ROWS:,} predictions with `missing`: export with labels {joined:.2f} s, "
+        f"starling quality {report:.2f} s, export without labels {plain:.2f} s, ratio {ratio:.2f}"
+    )
+    print("target: a ratio of at most 2 to the sum of the other two, for 2 million predictions")
+
+
 def main() -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -170,6 +219,7 @@ def main() -> None:
                 flush=True,
             )
             print("target: a ratio of at most 0.91 for 10 million predictions, in at most 768 MiB")
+            measure_export(node, folder)
         finally:
             node.stop()
 

@@ -58,7 +58,7 @@ pub fn run() -> Result<(), ScoringError> {
 
 async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
     let rows = match request {
-        LogWork::Query { sql, tables, format, out, keeps_nan, .. } => {
+        LogWork::Query { sql, tables, labels, hash_keys, format, out, keeps_nan, .. } => {
             let format = match format {
                 AnswerFormat::Table => None,
                 AnswerFormat::Json => Some(sink::SinkFormat::Ndjson),
@@ -73,6 +73,7 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
                 rewards: Some(rewards),
                 shadows: Some(shadows),
                 events,
+                labels: Some(quality::label_sources(*labels, &hash_keys)),
                 is_limited,
                 named,
                 elsewhere,
@@ -81,7 +82,7 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
 
             let recordings: Vec<_> = recordings.collect();
             let QuerySummary { rows, columns, notes } =
-                write_query_result(&sql, &recordings, &extra_tables, format, &out).await?;
+                Box::pin(write_query_result(&sql, &recordings, &extra_tables, format, &out)).await?;
             return Ok(LogWorkReply::Done { rows, columns, notes });
         }
         LogWork::Drift { model, tables, reference, outputs } => {

@@ -9,12 +9,15 @@ use starling_domain::Signature;
 use starling_engine::EngineOptions;
 use starling_engine::outputs::score::{is_label, is_probability, score_rank};
 use starling_engine::process::preload;
-use starling_monitoring::inference_log::Hasher;
 use starling_monitoring::inference_log::names::is_match;
-use starling_monitoring::inference_log::quality::{ComparisonRequest, QualityWork, not_replayed_reason};
+use starling_monitoring::inference_log::quality::{
+    ComparisonRequest, LabelAccess, QualityWork, not_replayed_reason,
+};
+use starling_monitoring::inference_log::{HashKeys, Hasher};
 use starling_rows::inference_log::query::LoggedTables;
 use starling_rows::inference_log::replay::ReplayedModel;
 use starling_rows::inference_log::scan::LogFiles;
+use starling_rows::quality::logged::ground_truth::LabelSources;
 use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement, SplitAssignment};
 use starling_rows::{RowsError, database};
 
@@ -65,6 +68,17 @@ pub(super) async fn measure(task: QualityWork) -> Result<(), RowsError> {
     let mut file = BufWriter::new(File::create(out)?);
     serde_json::to_writer(&mut file, &report).map_err(std::io::Error::from)?;
     Ok(file.flush()?)
+}
+
+/// The sources of the SQL table `ground_truth`.
+pub(super) fn label_sources(access: LabelAccess, hash_keys: &HashKeys) -> LabelSources {
+    let LabelAccess { queries, refusals, locations, databases } = access;
+    let hasher = Hasher::new(hash_keys);
+    let confine = Box::new(move || {
+        crate::allow_locations(&locations);
+        database::configure(databases.clone());
+    });
+    LabelSources { queries, refusals, hash: Box::new(move |value| hasher.all_hashes(value)), confine }
 }
 
 /// Returns the name of the matrix input (one tensor with a column per feature) and the names of its columns. If the

@@ -22,7 +22,11 @@ pub(super) fn tables_to_copy(sql: &str, models: Option<&[String]>) -> TableChoic
     let sql = sql.to_lowercase();
     let shared =
         [("feedback", REWARDS), ("shadows", SHADOWS)].into_iter().filter(|(word, _)| has_word(&sql, word));
-    TableChoice::only(models.iter().map(String::as_str).chain(shared.map(|(_, table)| table)))
+    let named = TableChoice::only(models.iter().map(String::as_str).chain(shared.map(|(_, table)| table)));
+    if !sql.contains("ground_truth") {
+        return named;
+    }
+    models.iter().map(|model| TableChoice::for_quality_of(model)).fold(named, TableChoice::union)
 }
 
 /// Returns the models whose rows a query may read.

@@ -43,6 +43,7 @@ use super::losses::ALL_TIME;
 use super::named_tables::{models_in, models_to_open, tables_to_copy};
 use super::names::with_bound_inputs;
 use super::peers::PeerRecordService;
+use super::quality::LabelAccess;
 use super::table_choice::{TableChoice, is_model_table};
 use super::table_writer::WriterState;
 use super::upkeep::Upkeep;
@@ -291,9 +292,10 @@ impl InferenceLog {
     pub async fn query(
         &self,
         query: InferenceLogQuery,
+        labels: LabelAccess,
         is_allowed: impl Fn(&str) -> bool,
     ) -> Result<QueryInfo, InferenceLogError> {
-        self.record.query(query, is_allowed).await
+        self.record.query_with_labels(query, labels, is_allowed).await
     }
 
     /// Stores feedback and labels. Returns once they are on this node's disk.
@@ -400,6 +402,15 @@ impl InferenceLogInner {
         query: InferenceLogQuery,
         is_allowed: impl Fn(&str) -> bool,
     ) -> Result<QueryInfo, InferenceLogError> {
+        self.query_with_labels(query, LabelAccess::default(), is_allowed).await
+    }
+
+    async fn query_with_labels(
+        &self,
+        query: InferenceLogQuery,
+        labels: LabelAccess,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Result<QueryInfo, InferenceLogError> {
         let InferenceLogQuery { sql, format, out, sees_all, may_quote, keeps_nan, events } = query;
         let mut models = self.recorded_models(&[])?;
         models.retain(|model| is_allowed(model));
@@ -436,7 +447,10 @@ impl InferenceLogInner {
         };
 
         notes.extend(self.note_on_losses(&models_in(&sql, tables.predictions.keys()), &ALL_TIME));
-        let reply = call_worker(&LogWork::Query { sql, tables, format, out, may_quote, keeps_nan }).await;
+        let labels = Box::new(labels);
+        let hash_keys = hash_keys(&self.consensus);
+        let task = LogWork::Query { sql, tables, labels, hash_keys, format, out, may_quote, keeps_nan };
+        let reply = call_worker(&task).await;
         notes.extend(self.note_on_deleted_copies(&copied));
 
         // A table may seem not to exist because its rows are missing.

@@ -88,6 +88,20 @@ pub struct QualityWork {
     pub out: PathBuf,
 }
 
+/// The input of the SQL table `ground_truth`. By default the labels of all models come from feedback.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LabelAccess {
+    /// The settings of the models that the caller may see and the query may be about.
+    pub queries: BTreeMap<String, QualityQuery>,
+    /// The error for each of these models whose label table this node may not read.
+    pub refusals: BTreeMap<String, String>,
+    /// The node's `job_places`, as in [`QualityRequest`].
+    pub locations: Vec<String>,
+    /// The node's `databases`.
+    pub databases: BTreeMap<String, PathBuf>,
+}
+
 /// Explains why a version cannot be replayed: one of its inputs is among the fields that are logged only as a hash
 /// (`hashed`), or a required input is among those that are not logged (`dropped`). Returns `None` if neither applies.
 pub fn not_replayed_reason(signature: &Signature, hashed: &[String], dropped: &[String]) -> Option<String> {

@@ -23,6 +23,13 @@ impl TableChoice {
         Self::only([model, &labels_table(model), REWARDS, SHADOWS])
     }
 
+    pub(super) fn union(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Only(tables), Self::Only(others)) => Self::only(tables.into_iter().chain(others)),
+            _ => Self::All,
+        }
+    }
+
     pub(super) fn has(&self, table: &str) -> bool {
         match self {
             Self::All => true,

@@ -16,7 +16,7 @@ use starling_proto::admin::AnswerFormat;
 
 use super::drift::logged_outputs::LoggedOutputs;
 use super::hashing::HashKeys;
-use super::quality::QualityWork;
+use super::quality::{LabelAccess, QualityWork};
 use super::replay::{ReplayCounts, ReplayProblem, ReplayWork};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -45,6 +45,9 @@ pub enum LogWork {
         sql: String,
         /// Tables that the query may use.
         tables: TablePaths,
+        labels: Box<LabelAccess>,
+        /// Finds the labels of keys that are logged as hashes.
+        hash_keys: HashKeys,
         format: AnswerFormat,
         /// File for the result.
         out: PathBuf,

@@ -132,6 +132,23 @@ impl Quality {
         (!is_declared && default.check_logging(state, model).is_ok()).then_some(default)
     }
 
+    /// The settings for the SQL table `ground_truth`, which joins the labels as a report does. The SQL query chooses
+    /// the time range.
+    pub fn label_settings(&self, versions: &[KnownVersion], ranking: Option<Ranking>) -> QualityQuery {
+        let mut query = self.query(Timestamp::now(), Duration::ZERO);
+        self.add_model(&mut query, versions, ranking);
+        query
+    }
+
+    fn add_model(&self, query: &mut QualityQuery, known_versions: &[KnownVersion], ranking: Option<Ranking>) {
+        if let Some(Ranking { top, by, .. }) = ranking {
+            query.score = by.or_else(|| query.score.take()).or_else(|| default_ranking_score(known_versions));
+            query.ranking = Some(RankingQuery { k: self.k.map_or(top, |k| k.min(top)) as usize });
+        }
+
+        add_versions(query, self, known_versions);
+    }
+
     pub async fn measure(
         &self,
         log: &InferenceLog,
@@ -178,12 +195,7 @@ impl Quality {
             every.map(|every| every.divide(range, &zone, PERIODS_MAX)).transpose()?.unwrap_or_default();
         query.has_segments_by_period = with_segment_periods;
 
-        if let Some(Ranking { top, by, .. }) = ranking {
-            query.score = by.or(query.score).or_else(|| default_ranking_score(&known_versions));
-            query.ranking = Some(RankingQuery { k: self.k.map_or(top, |k| k.min(top)) as usize });
-        }
-
-        add_versions(&mut query, self, &known_versions);
+        self.add_model(&mut query, &known_versions, ranking);
         match &versions[..] {
             [] | [_] => query.versions = versions,
             // Two versions are compared, and `comparison` already names them.

@@ -14,7 +14,8 @@ use datafusion::sql::sqlparser::ast::{
 const DECISION: &str = "decision";
 const ROW: &str = "row";
 
-/// `labels` names the table of labels. `tables_with_row` names it too, and all other tables with the column `row`.
+/// `labels` names a table of labels, such as `ground_truth`. `tables_with_row` names it too, and all other tables with
+/// the column `row`.
 pub(super) fn match_rows(statement: &mut impl VisitMut, labels: &str, tables_with_row: HashSet<String>) {
     let _ = VisitMut::visit(statement, &mut LabelJoins { labels, tables_with_row });
 }

@@ -7,6 +7,8 @@ pub(crate) mod column_names;
 pub(crate) mod condition;
 mod events_table;
 mod flattening;
+mod ground_truth_joins;
+mod ground_truth_table;
 mod joined_tables;
 mod label_joins;
 pub mod labels;

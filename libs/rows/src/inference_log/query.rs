@@ -1,7 +1,7 @@
 //! Runs SQL queries over the inference log. Each model has a table, and `predictions` has the columns that
 //! all models share.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -26,6 +26,7 @@ use futures::StreamExt;
 
 use super::events_table;
 use super::flattening::{Stars, flatten};
+use super::ground_truth_table::GroundTruthTable;
 use super::joined_tables::JoinedTables;
 use super::label_joins;
 use super::labels;
@@ -38,6 +39,7 @@ use super::table::InferenceLogTable;
 use super::wildcards;
 use crate::RowsError;
 use crate::memory;
+use crate::quality::logged::ground_truth::LabelSources;
 use crate::sink::{FileEncoder, SinkFormat};
 use crate::storage::Folder;
 use crate::unknown_names;
@@ -48,7 +50,7 @@ const LABELS: &str = "labels";
 /// Name of the table of labels if a model is called `labels`. Such a model had its table first, and keeps it.
 const LABELS_FALLBACK: &str = "_labels";
 /// Built-in tables. Each hides the table of a model with the same name, which therefore gets a second name.
-const BUILT_IN: [&str; 4] = [PREDICTIONS, "feedback", "shadows", "events"];
+pub(super) const BUILT_IN: [&str; 4] = [PREDICTIONS, "feedback", "shadows", "events"];
 const COMMON: [&str; 16] = [
     "time",
     "decision",
@@ -80,7 +82,7 @@ pub struct LoggedTables {
 }
 
 /// The tables that a query can read besides the predictions, and the query's options.
-#[derive(Debug, Clone, Default)]
+#[derive(Default)]
 pub struct ExtraTables {
     /// Addresses of the tables with feedback, as `feedback`.
     pub rewards: Option<Vec<String>>,
@@ -88,6 +90,8 @@ pub struct ExtraTables {
     pub shadows: Option<Vec<String>>,
     /// A file with the events of the cluster, one JSON object on each line, as `events`.
     pub events: Option<PathBuf>,
+    /// The sources of `ground_truth`. It needs a private folder around the file for the result.
+    pub labels: Option<LabelSources>,
     /// Whether `feedback` and `shadows` have only the rows of the models that have a [`LoggedTables`].
     pub is_limited: bool,
     /// The models whose tables the query needs. `None` opens all tables.
@@ -156,6 +160,14 @@ pub async fn write_query_result(
     };
     add(&context, labels_name, labels)?;
 
+    let ground_truth = extra.labels.as_ref().map(|sources| GroundTruthTable::new(recordings, sources, out));
+    let mut ground_truth = ground_truth.transpose()?;
+    let mut label_tables = vec![labels_name];
+    if let Some(table) = &ground_truth {
+        add(&context, table.name, Arc::clone(&table.provider))?;
+        label_tables.push(table.name);
+    }
+
     if let Some(events) = &extra.events {
         add(&context, "events", events_table::open(events)?)?;
     }
@@ -181,9 +193,16 @@ pub async fn write_query_result(
             .iter()
             .filter(|(_, schema)| schema.index_of("row").is_ok())
             .map(|(name, _)| name.as_str());
-        let tables_with_row = tables_with_row.chain([PREDICTIONS, labels_name]).map(str::to_owned).collect();
-        label_joins::match_rows(statement.as_mut(), labels_name, tables_with_row);
+        let tables_with_row = tables_with_row.chain([PREDICTIONS]).chain(label_tables.iter().copied());
+        let tables_with_row: HashSet<String> = tables_with_row.map(str::to_owned).collect();
+        for name in &label_tables {
+            label_joins::match_rows(statement.as_mut(), name, tables_with_row.clone());
+        }
         stars = wildcards::expand_wildcards(statement.as_mut(), &schemas);
+    }
+
+    if let Some(table) = &mut ground_truth {
+        notes.extend(table.cover(&state, &statement, labels_name)?);
     }
 
     let plan = match state.statement_to_plan(statement).await {
@@ -202,7 +221,10 @@ pub async fn write_query_result(
         SQLOptions::new().with_allow_ddl(false).with_allow_dml(false).with_allow_statements(false);
     read_only.verify_plan(&plan)?;
 
-    let rows = context.execute_logical_plan(missing::rewrite_query(plan, extra.keeps_nan)?).await?;
+    let mut rows = context.execute_logical_plan(missing::rewrite_query(plan, extra.keeps_nan)?).await?;
+    if let Some(table) = &ground_truth {
+        rows = Box::pin(table.fill(rows, &mut notes)).await?;
+    }
     let no_rows = RecordBatch::new_empty(Arc::clone(rows.schema().inner()));
     let schema = flatten(no_rows, &stars, extra.keeps_nan)?.schema();
     let mut rows = rows.execute_stream().await.map_err(planning_error)?;
@@ -258,7 +280,7 @@ fn no_table(name: &str, contexts: [&SessionContext; 2], elsewhere: &[String]) ->
 }
 
 /// DataFusion fails to plan some valid expressions on the fields of a struct, and reports only its internals.
-fn planning_error(error: DataFusionError) -> RowsError {
+pub(super) fn planning_error(error: DataFusionError) -> RowsError {
     const SYMPTOMS: [&str; 2] = ["__datafusion_extracted", "does not satisfy order requirements"];
     let message = error.to_string();
     if !SYMPTOMS.iter().any(|symptom| message.contains(symptom)) {
@@ -444,13 +466,14 @@ pub(super) fn files_table(
     Ok(Arc::new(ListingTable::try_new(config)?))
 }
 
-enum Writer {
+/// Writes rows to a file, within the free space of its disk.
+pub(crate) enum Writer {
     Preview { rows: Vec<RecordBatch>, schema: SchemaRef, count: u64 },
     File { encoder: Box<FileEncoder>, file: File, bytes_max: u64, count: u64, is_lines: bool },
 }
 
 impl Writer {
-    fn new(format: Option<SinkFormat>, schema: &SchemaRef, out: &Path) -> Result<Self, RowsError> {
+    pub(crate) fn new(format: Option<SinkFormat>, schema: &SchemaRef, out: &Path) -> Result<Self, RowsError> {
         let Some(format) = format else {
             return Ok(Self::Preview { rows: Vec::new(), schema: Arc::clone(schema), count: 0 });
         };
@@ -462,7 +485,7 @@ impl Writer {
         Ok(Self::File { encoder, file, bytes_max, count: 0, is_lines })
     }
 
-    fn write(&mut self, batch: RecordBatch) -> Result<(), RowsError> {
+    pub(crate) fn write(&mut self, batch: RecordBatch) -> Result<(), RowsError> {
         match self {
             Self::Preview { rows, count, .. } => {
                 let preview_rows = DISPLAYED_MAX.saturating_sub(*count as usize).min(batch.num_rows());
@@ -486,7 +509,7 @@ impl Writer {
         }
     }
 
-    fn finish(self, out: &Path) -> Result<u64, RowsError> {
+    pub(crate) fn finish(self, out: &Path) -> Result<u64, RowsError> {
         match self {
             Self::Preview { mut rows, schema, count } => {
                 if rows.is_empty() {

@@ -13,7 +13,8 @@ use starling_proto::admin::QueryRequest;
 use tempfile::TempDir;
 use tokio::fs::File;
 
-use super::admin::{EventFilter, lost_text, page};
+use super::Node;
+use super::admin::{EventFilter, label_access, lost_text, page};
 use super::auth::auth_context::ModelPatterns;
 use super::node::RunningNode;
 
@@ -35,11 +36,12 @@ pub(super) struct QueryFile {
 
 /// Runs a query. The result includes all predictions that this node has answered until now.
 pub(super) async fn query(
-    running: &RunningNode,
+    node: &Node,
     models: &ModelPatterns,
     request: QueryRequest,
     timeout: Option<Duration>,
 ) -> Result<QueryFile, InferenceLogError> {
+    let running = node.running().map_err(|starting| InferenceLogError::Failed(starting.to_string()))?;
     let format = request.format();
     let QueryRequest { sql, keep_nan: keeps_nan, .. } = request;
     let timeout = timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
@@ -59,11 +61,14 @@ pub(super) async fn query(
             events = Some(path);
         }
 
+        let labels = Box::pin(label_access(node, running, models, &sql)).await;
+
         // Errors may quote logged data (`may_quote`), because they go to the sender of the query.
         let log_query =
             InferenceLogQuery { sql, format, out: out.clone(), sees_all, may_quote: true, keeps_nan, events };
         let may_see = |model: &str| models.have(model);
-        let QueryInfo { rows, columns, mut notes } = running.inference_log.query(log_query, may_see).await?;
+        let QueryInfo { rows, columns, mut notes } =
+            running.inference_log.query(log_query, labels, may_see).await?;
         notes.extend(lost_event_notes);
         Ok(QueryFile { file: File::open(out).await?, rows, columns, notes, _folder: folder })
     };

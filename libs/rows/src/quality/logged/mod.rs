@@ -15,6 +15,7 @@ mod codes;
 mod comparison;
 mod custom;
 mod failures;
+pub mod ground_truth;
 mod groups;
 mod join;
 mod join_notes;

@@ -40,6 +40,7 @@ use uuid::Uuid;
 
 pub(super) use self::events::pages::{EventFilter, lost_text, page};
 pub(super) use self::events::recent_changes::ChangeCache;
+pub(super) use self::monitoring::quality::label_access;
 pub use self::monitoring::quality::start_quality_monitor;
 use self::monitoring::{
     decisions, drift, explain, factors, logs, overview, quality, query, request_errors, series, shadows,

@@ -60,7 +60,7 @@ pub(super) async fn answer(
     // The query ends when its caller disconnects.
     let answered = tokio_util::task::AbortOnDropHandle::new(control.spawn(async move {
         inference_log::query(
-            node.running()?,
+            &node,
             &auth.models,
             QueryRequest { sql: query.sql, format: query.format.into(), keep_nan: false },
             timeout,

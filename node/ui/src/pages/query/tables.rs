@@ -40,6 +40,15 @@ const LABELS: [(&str, &str); 6] = [
     ("value", "number"),
     ("label", "text"),
 ];
+const GROUND_TRUTH: [(&str, &str); 7] = [
+    ("model", "text"),
+    ("decision", "text"),
+    ("row", "integer"),
+    ("predicted_at", "timestamp"),
+    ("label", "text"),
+    ("value", "number"),
+    ("is_default", "boolean"),
+];
 const FEEDBACK: [(&str, &str); 8] = [
     ("time", "timestamp"),
     ("decision", "text"),
@@ -147,9 +156,11 @@ pub(super) async fn gather(api: &AdminApi) -> Result<QueryTables, Status> {
     if !visible.is_empty() {
         let predictions = [&[("model", "text")][..], &COMMON].concat();
         visible.push(QueryTable { about: "of all models", ..table("predictions", &predictions) });
-        // If a model is called `labels`, that name means its table, and the shared table is `_labels`.
-        let has_namesake = recorded.iter().any(|model| model.name == "labels");
-        visible.push(table(if has_namesake { "_labels" } else { "labels" }, &LABELS));
+        for (name, columns) in [("ground_truth", &GROUND_TRUTH[..]), ("labels", &LABELS[..])] {
+            // If a model has this name, the name means its table, and that of the shared table begins with `_`.
+            let prefix = if recorded.iter().any(|model| model.name == name) { "_" } else { "" };
+            visible.push(table(&format!("{prefix}{name}"), columns));
+        }
         visible.extend([table("feedback", &FEEDBACK), table("shadows", &SHADOWS), table("events", &EVENTS)]);
     }
     Ok(QueryTables { visible, others: recorded.len().saturating_sub(MODELS_MAX) })

@@ -1,7 +1,7 @@
 //! `Quality` measures a model's predictions against ground-truth labels, for users, alerts and rollout gates. This
 //! module finds a node that may read the labels. The measurement is in `starling_monitoring::quality::measure`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use std::time::Duration;
 use futures::FutureExt;
 use starling_domain::codec::freeze;
 use starling_domain::rollouts::newly_required;
-use starling_domain::{ModelName, Rollout, State, Version};
+use starling_domain::{Model, ModelName, Rollout, State, Version};
 use starling_monitoring::alerts::AlertCondition;
 use starling_monitoring::inference_log::node_log::InferenceLogError;
-use starling_monitoring::inference_log::quality::{ComparisonRequest, VersionToCompare};
+use starling_monitoring::inference_log::quality::{ComparisonRequest, LabelAccess, VersionToCompare};
 use starling_monitoring::inference_log::replay::{ReplayCounts, ReplayProblem, ReplayRequest};
 use starling_monitoring::quality::Quality;
 use starling_monitoring::quality::measure::{KnownVersion, Measurement, QualityError};
@@ -316,19 +316,83 @@ async fn measure_with(
     };
 
     let locations = node.settings.job_locations.clone();
-    let databases = node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect();
-    let inference = &node.running()?.inference;
+    let databases = databases(node);
+    let versions = known_versions(node.running()?, model);
+    let ranking = quality.ranking(state, model.name.as_str());
+    let measurement =
+        Measurement { request, confidence, locations, databases, comparison, versions, ranking };
+    quality.measure(&node.running()?.inference_log, measurement).await.map_err(status)
+}
+
+fn databases(node: &Node) -> BTreeMap<String, PathBuf> {
+    node.settings.databases.iter().map(|(name, file)| (name.clone(), file.into())).collect()
+}
+
+fn known_versions(running: &RunningNode, model: &Model) -> Vec<KnownVersion> {
+    let inference = &running.inference;
     let known = |version: &Version| KnownVersion {
         time_inputs: version.input_forms.times.clone(),
         label: version.label.to_string(),
         outputs: version.signature.outputs.clone(),
         classes: inference.classes(model, version),
     };
-    let versions = model.versions.values().map(|version| known(version)).collect();
-    let ranking = quality.ranking(state, model.name.as_str());
-    let measurement =
-        Measurement { request, confidence, locations, databases, comparison, versions, ranking };
-    quality.measure(&node.running()?.inference_log, measurement).await.map_err(status)
+    model.versions.values().map(|version| known(version)).collect()
+}
+
+/// Collects the settings that an SQL query may need for `ground_truth`, or for its notes on `labels`. The text of the
+/// query selects too many models, and the worker process chooses among them.
+pub(crate) async fn label_access(
+    node: &Node,
+    running: &RunningNode,
+    models: &ModelPatterns,
+    sql: &str,
+) -> LabelAccess {
+    let may_read_labels = sql.contains("ground_truth");
+    if !may_read_labels && !sql.contains("labels") {
+        return LabelAccess::default();
+    }
+    let state = if may_read_labels { recent_state(running).await } else { running.consensus.applied().state };
+    let mut access = LabelAccess {
+        locations: node.settings.job_locations.clone(),
+        databases: databases(node),
+        ..LabelAccess::default()
+    };
+
+    for model in state.models.iter() {
+        let name = model.name.as_str();
+        if !models.have(name) {
+            continue;
+        }
+        let quality = Quality::from_model(&state, name).unwrap_or_default();
+        let may_be_covered = may_read_labels && sql.contains(name);
+        if may_be_covered || !quality.label_addresses().is_empty() {
+            let query =
+                quality.label_settings(&known_versions(running, model), quality.ranking(&state, name));
+            access.queries.insert(name.to_owned(), query);
+        }
+        if may_be_covered && let Some(address) = quality.unreadable_address(&locations(node)) {
+            access
+                .refusals
+                .insert(name.to_owned(), refer_to_reader(running, &state, &quality, &address).await);
+        }
+    }
+    access
+}
+
+/// The error of an SQL query on a node that may not read the label table at `address`.
+async fn refer_to_reader(running: &RunningNode, state: &State, quality: &Quality, address: &str) -> String {
+    let reports = running.inference.reports().cached(overview::LEADER_TIMEOUT).await.unwrap_or_default();
+    let live = overview::live(running);
+    let reader = state.members.iter().filter(|member| live.contains(&member.node_id)).find(|member| {
+        let report = reports.iter().find(|report| report.node_id == member.node_id.get());
+        let work = report.and_then(|report| report.work.as_ref());
+        work.is_some_and(|work| quality.unreadable_address(&work.places).is_none())
+    });
+    let Some(reader) = reader else { return not_allowed(address) };
+    format!(
+        "this node may not read the label table {address}; send the query to node {} at {}, or add the table to `job_places` or `databases` of this node",
+        reader.node_id, reader.addresses.grpc
+    )
 }
 
 async fn comparison_request(

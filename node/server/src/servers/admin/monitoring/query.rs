@@ -38,7 +38,7 @@ pub(crate) fn stream(
     timeout: Option<Duration>,
 ) -> Result<ResponseStream<QueryResponse>, Status> {
     streams::stream(node, CHUNKS_WAITING_MAX, move |node, sender| async move {
-        let result = inference_log::query(node.running()?, &models, request, timeout).await;
+        let result = inference_log::query(&node, &models, request, timeout).await;
         send(result?, &sender).await
     })
 }
