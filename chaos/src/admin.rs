@@ -230,7 +230,8 @@ impl Admin {
     }
 
     pub async fn delete_model(&self, model: &str) -> Result<wire::WriteResponse> {
-        let request = wire::DeleteModelRequest { model: model.to_owned(), request_id: request_id() };
+        let request =
+            wire::DeleteModelRequest { model: model.to_owned(), force: false, request_id: request_id() };
         self.retry(|mut client| {
             let request = request.clone();
             async move { client.delete_model(request).await }
@@ -241,6 +242,7 @@ impl Admin {
     /// Deletes a version, which is named by its label or ordinal.
     pub async fn delete_version(&self, model: &str, version: &str) -> Result<wire::WriteResponse> {
         let request = wire::DeleteVersionRequest {
+            force: false,
             model: model.to_owned(),
             version: version.to_owned(),
             request_id: request_id(),

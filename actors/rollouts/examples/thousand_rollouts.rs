@@ -123,6 +123,8 @@ fn start_rollout(log: &mut FakeRaftLog, number: usize) -> Result<()> {
             json_outputs: Box::default(),
             column_order: Box::default(),
             input_forms: Box::default(),
+            provenance: None,
+            is_detector: false,
             model: model.parse()?,
             label: None,
             digest: ArtifactDigest::new([7; 32]),

@@ -71,6 +71,8 @@ impl Log {
                 json_outputs: Box::default(),
                 column_order: Box::default(),
                 input_forms: Box::default(),
+                provenance: None,
+                is_detector: false,
                 model: MODEL.parse().unwrap(),
                 label: None,
                 digest: ArtifactDigest::new([7; 32]),

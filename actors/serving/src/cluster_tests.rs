@@ -202,6 +202,8 @@ impl Node {
             json_outputs: Box::default(),
             column_order: Box::default(),
             input_forms: Box::default(),
+            provenance: None,
+            is_detector: false,
             model: model.parse().unwrap(),
             label: None,
             digest,

@@ -98,6 +98,7 @@ async fn delete_old_versions(shared: &Shared, model: &str, previous: &str) -> Re
             model: model.to_owned(),
             version: version.label,
             request_id: request_id(),
+            force: false,
         };
         let delete =
             |service, request| async move { AdminClient::new(service).delete_version(request).await };

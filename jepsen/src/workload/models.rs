@@ -142,7 +142,8 @@ async fn push_all(shared: &Shared, model: &str, labels: &[&str]) -> Result<()> {
 }
 
 pub(super) async fn delete(shared: &Shared, role: ModelRole) -> Result<()> {
-    let request = DeleteModelRequest { model: shared.model_name(role), request_id: request_id() };
+    let request =
+        DeleteModelRequest { model: shared.model_name(role), request_id: request_id(), force: false };
     let delete = |service, request| async move { AdminClient::new(service).delete_model(request).await };
     match shared.nodes.call_any(CALL_LIMIT, request, delete).await {
         Err(status) if status.code() != Code::NotFound => Err(status.into()),

@@ -82,6 +82,9 @@ impl Command {
                 | MemberCommand::RemoveLost { .. }
                 | MemberCommand::NoteRestoredDisk { .. },
             ) => handover::HANDOVER_SINCE,
+            Self::Model(ModelCommand::RegisterVersion { provenance: Some(_), .. }) => {
+                models::PROVENANCE_SINCE
+            }
             Self::Model(ModelCommand::RegisterVersion { input_forms, .. }) if !input_forms.is_empty() => {
                 models::INPUT_FORMS_SINCE
             }

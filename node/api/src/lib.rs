@@ -13,6 +13,7 @@ pub mod json_rows;
 pub mod model_sources;
 pub mod process;
 pub mod protocol;
+pub mod provenance;
 pub mod rest;
 pub mod rollback;
 pub mod rollout_text;

@@ -180,6 +180,8 @@ mod tests {
                 json_outputs: Box::default(),
                 column_order: Box::default(),
                 input_forms: Box::default(),
+                provenance: None,
+                is_detector: false,
                 model: model(),
                 label: None,
                 digest: ArtifactDigest::new([1; 32]),

@@ -154,6 +154,8 @@ fn one_version_stays_for_a_field_that_newer_ones_have_dropped() {
             json_outputs: Box::default(),
             column_order: Box::default(),
             input_forms: Box::default(),
+            provenance: None,
+            is_detector: false,
             model: "m".parse().unwrap(),
             label: None,
             digest: ArtifactDigest::new([8; 32]),

@@ -36,6 +36,8 @@ fn version(inputs: &[&str]) -> Version {
         json_outputs: Vec::new(),
         column_order: Vec::new(),
         input_forms: Default::default(),
+        provenance: None,
+        is_detector: false,
     }
 }
 

@@ -90,6 +90,8 @@ impl TestState {
             json_outputs: Box::default(),
             column_order: Box::default(),
             input_forms: Box::default(),
+            provenance: None,
+            is_detector: false,
             model: model.parse().unwrap(),
             label: None,
             digest: ArtifactDigest::new([digest; 32]),

@@ -15,7 +15,7 @@ use super::{CodecError, Decode, Encode, freeze, stored_without};
 use crate::handover::Handovers;
 use crate::models::InputForms;
 use crate::models::OutputClasses;
-use crate::models::{NamedMatrix, Origin, TrafficLossRecord};
+use crate::models::{NamedMatrix, Origin, Provenance, TrafficLossRecord};
 use crate::rollouts::commands::StepHeader;
 use crate::rollouts::learning::PRIMARY;
 use crate::rollouts::quality::{QualityVerdict, VerdictReason};
@@ -34,7 +34,7 @@ pub const FEATURE_LEVEL_SUPPORTED: FeatureLevel = FeatureLevel::new(21);
 /// about the cluster and its members are proposed. `decide` ignores it, because it also replays older logs.
 pub const FEATURE_LEVEL_MIN: FeatureLevel = FeatureLevel::new(20);
 /// The newest schema version of the state.
-pub(super) const STATE_NEWEST: u16 = 28;
+pub(super) const STATE_NEWEST: u16 = 29;
 
 /// For each measurement that caused a step: the limit with which it was compared, and the probability that
 /// such a verdict is wrong.
@@ -277,6 +277,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
     let json_outputs = names_of_versions(state, |version| &version.json_outputs);
     let column_orders = names_of_versions(state, |version| &version.column_order);
     let input_forms: Vec<_> = state.models.iter().flat_map(|model| input_forms(model)).collect();
+    let provenances: Vec<_> = state.models.iter().flat_map(|model| provenances(model)).collect();
     let handovers = &state.members.handovers;
     let stamps = Vec::from_iter(handovers.stamps());
     let losses = Vec::from_iter(handovers.losses());
@@ -317,6 +318,7 @@ pub(super) fn parts_of_state(state: &State) -> Vec<(u16, bool, Vec<u8>)> {
         (26, !column_orders.is_empty(), freeze(&column_orders)),
         (27, !input_forms.is_empty(), freeze(&input_forms)),
         (28, state.cluster.hash_key.is_some(), freeze(&state.cluster.hash_key)),
+        (29, !provenances.is_empty(), freeze(&provenances)),
     ]
 }
 
@@ -515,6 +517,13 @@ fn add_parts_since_15(state: &mut State, reader: &mut PartReader<'_>) -> Result<
     if reader.version >= 28 {
         state.cluster.hash_key = reader.next_of_state()?;
     }
+    if reader.version >= 29 {
+        for (model, ordinal, provenance, is_detector) in
+            reader.next_of_state::<Vec<(ModelName, Ordinal, Provenance, bool)>>()?
+        {
+            state.models.set_provenance(&model, ordinal, provenance, is_detector);
+        }
+    }
     Ok(())
 }
 
@@ -546,6 +555,13 @@ fn names_of_versions(
 fn input_forms(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &InputForms)> {
     let versions = model.versions.values().filter(|version| !version.input_forms.is_empty());
     versions.map(|version| (&model.name, version.ordinal, &version.input_forms))
+}
+
+fn provenances(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &Provenance, bool)> {
+    let versions = model.versions.values();
+    versions.filter_map(|version| {
+        Some((&model.name, version.ordinal, version.provenance.as_ref()?, version.is_detector))
+    })
 }
 
 fn contracts(model: &Model) -> impl Iterator<Item = (&ModelName, Ordinal, &str)> {

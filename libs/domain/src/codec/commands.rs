@@ -63,11 +63,16 @@ numbered! {
         0x030a SetMemory { model, ordinal, process_bytes, shared_bytes },
         0x030b SetClasses { model, ordinal, classes },
     }
-    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0301, 5), (0x0301, 6), (0x0301, 7), (0x0301, 8), (0x0301, 9), (0x0306, 1), (0x0306, 2)]
+    others [(0x0301, 1), (0x0301, 2), (0x0301, 3), (0x0301, 4), (0x0301, 5), (0x0301, 6), (0x0301, 7), (0x0301, 8), (0x0301, 9), (0x0301, 10), (0x0306, 1), (0x0306, 2)]
     store {
-        Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract, json_outputs, column_order, input_forms } => {
+        Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract, json_outputs, column_order, input_forms, provenance, is_detector } => {
             let leading = (model, label, digest, size_bytes);
             match (packages, contract) {
+                _ if provenance.is_some() => {
+                    let added = (settings.max_memory_bytes, &signature.matrix, packages, contract);
+                    let forms = (&json_outputs[..], &column_order[..], input_forms);
+                    stored(0x0301, 10, &((leading, signature, settings, added), forms, (provenance, is_detector)))
+                }
                 _ if !input_forms.is_empty() => {
                     let added = (settings.max_memory_bytes, &signature.matrix, packages, contract);
                     stored(0x0301, 9, &((leading, signature, settings, added), &json_outputs[..], &column_order[..], input_forms))
@@ -97,7 +102,7 @@ numbered! {
         },
     }
     restore(reader) {
-        (0x0301, 1..=9) => {
+        (0x0301, 1..=10) => {
             let (model, label, digest, size_bytes) = reader.next()?;
             let (signature, settings) = restore_version(reader)?;
             // Version 6 stores the packages as an `Option`, version 5 as a plain value, and older ones not at all.
@@ -107,7 +112,8 @@ numbered! {
             let json_outputs = reader.part_since::<Vec<String>>(7)?.unwrap_or_default().into();
             let column_order = reader.part_since::<Vec<String>>(8)?.unwrap_or_default().into();
             let input_forms = reader.part_since(9)?.unwrap_or_default();
-            Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract, json_outputs, column_order, input_forms })
+            let (provenance, is_detector) = reader.part_since(10)?.unwrap_or((None, false));
+            Some(Self::RegisterVersion { model, label, digest, size_bytes, signature, settings, packages, contract, json_outputs, column_order, input_forms, provenance, is_detector })
         }
         (0x0306, 1..=2) => {
             let (model, replicas) = reader.next()?;

@@ -70,6 +70,7 @@ numbered! {
         0x8310 JsonOutputsSet { model, ordinal, outputs },
         0x8311 ColumnOrderSet { model, ordinal, columns },
         0x8312 InputFormsSet { model, ordinal, forms },
+        0x8313 ProvenanceSet { model, ordinal, provenance, is_detector },
     }
     others [(0x8301, 1), (0x8301, 2), (0x8301, 3), (0x8301, 4)]
     store {

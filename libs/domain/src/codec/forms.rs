@@ -74,7 +74,7 @@ stored_without!(
     }
     guardrails: Vec::new()
 );
-stored_without!(Version { ordinal, label, digest, size_bytes, signature, settings, phase } origin: None, process_bytes: 0, shared_bytes: None, standing: None, packages: None, contract: None, json_outputs: Vec::new(), column_order: Vec::new(), input_forms: Default::default(), classes: None);
+stored_without!(Version { ordinal, label, digest, size_bytes, signature, settings, phase } origin: None, process_bytes: 0, shared_bytes: None, standing: None, packages: None, contract: None, json_outputs: Vec::new(), column_order: Vec::new(), input_forms: Default::default(), classes: None, provenance: None, is_detector: false);
 stored_without!(Route { epoch, weights, table } rules: Vec::new(), shadows: Vec::new(), fence: None, declared: None);
 stored_without!(
     Rollout {

@@ -129,5 +129,7 @@ fn from_version_v1(frozen: VersionV1) -> Version {
         json_outputs: Vec::new(),
         column_order: Vec::new(),
         input_forms: Default::default(),
+        provenance: None,
+        is_detector: false,
     }
 }

@@ -32,6 +32,9 @@ pub enum ModelCommand {
         /// See [`super::Version::column_order`].
         column_order: Box<[String]>,
         input_forms: Box<super::InputForms>,
+        provenance: Option<Box<super::Provenance>>,
+        /// See [`super::Version::is_detector`]. It is ignored without a `provenance`.
+        is_detector: bool,
     },
     /// Proposed by the leader once the live nodes that should hold the version have loaded it.
     MarkReady {
@@ -183,6 +186,13 @@ pub enum ModelEvent {
         ordinal: Ordinal,
         forms: super::InputForms,
     },
+    ProvenanceSet {
+        model: ModelName,
+        ordinal: Ordinal,
+        #[serde(flatten)]
+        provenance: super::Provenance,
+        is_detector: bool,
+    },
     MemorySet {
         model: ModelName,
         ordinal: Ordinal,
@@ -215,6 +225,7 @@ impl ModelEvent {
             Self::JsonOutputsSet { .. } => "JsonOutputsSet",
             Self::ColumnOrderSet { .. } => "ColumnOrderSet",
             Self::InputFormsSet { .. } => "InputFormsSet",
+            Self::ProvenanceSet { .. } => "ProvenanceSet",
             Self::MemorySet { .. } => "MemorySet",
             Self::ClassesSet { .. } => "ClassesSet",
         }

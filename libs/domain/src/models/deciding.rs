@@ -9,6 +9,7 @@ use super::super::{
 use super::classes::{CLASSES_BYTES_MAX, OutputClasses};
 use super::commands::{ModelCommand, ModelEvent};
 use super::origin::require_small_origin;
+use super::provenance::Provenance;
 use super::settings::{VersionSettings, require_valid_settings};
 use super::signature::{Signature, require_small_signature};
 use super::{CONTRACT_BYTES_MAX, MODELS_MAX, PACKAGES_BYTES_MAX, Phase, VERSIONS_PER_MODEL_MAX, Version};
@@ -27,11 +28,14 @@ pub(in super::super) fn decide(state: &State, command: &ModelCommand) -> Result<
             json_outputs,
             column_order,
             input_forms,
+            provenance,
+            is_detector,
         } => {
             let events =
                 decide_register(state, model, label.as_ref(), *digest, *size_bytes, signature, settings)?;
             let events = with_contract(with_packages(events, packages.as_deref())?, contract.as_deref())?;
-            Ok(with_forms(events, json_outputs, column_order, input_forms))
+            let events = with_forms(events, json_outputs, column_order, input_forms);
+            Ok(with_provenance(events, provenance.as_deref(), *is_detector))
         }
         ModelCommand::MarkReady { model, ordinal } => decide_ready(state, model, *ordinal),
         ModelCommand::MarkFailed { model, ordinal, reason } => {
@@ -271,6 +275,22 @@ fn with_forms(
     }
     if !forms.is_empty() {
         events.push(Event::Model(ModelEvent::InputFormsSet { model, ordinal, forms: forms.clone() }));
+    }
+    events
+}
+
+/// Appends `ProvenanceSet` if the events register a new version, so a version keeps the notes of its first push.
+fn with_provenance(mut events: Vec<Event>, provenance: Option<&Provenance>, is_detector: bool) -> Vec<Event> {
+    if let Some(provenance) = provenance
+        && let Some(Event::Model(ModelEvent::VersionRegistered { model, ordinal, .. })) = events.first()
+    {
+        let event = ModelEvent::ProvenanceSet {
+            model: model.clone(),
+            ordinal: *ordinal,
+            provenance: provenance.clone(),
+            is_detector,
+        };
+        events.push(Event::Model(event));
     }
     events
 }

@@ -40,6 +40,8 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
                 json_outputs: Vec::new(),
                 column_order: Vec::new(),
                 input_forms: Default::default(),
+                provenance: None,
+                is_detector: false,
             };
 
             state.models.deleted_names.remove(model);
@@ -93,6 +95,9 @@ pub(in super::super) fn evolve(state: &mut State, context: &EntryContext, event:
         }
         ModelEvent::InputFormsSet { model, ordinal, forms } => {
             state.models.set_input_forms(model, *ordinal, forms)
+        }
+        ModelEvent::ProvenanceSet { model, ordinal, provenance, is_detector } => {
+            state.models.set_provenance(model, *ordinal, provenance.clone(), *is_detector)
         }
         ModelEvent::ContractSet { model, ordinal, contract } => {
             state.models.set_contract(model, *ordinal, contract)

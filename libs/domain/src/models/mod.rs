@@ -9,6 +9,7 @@ mod input_forms;
 mod name_finder;
 mod named_matrix;
 mod origin;
+mod provenance;
 mod rollback;
 mod settings;
 mod signature;
@@ -27,6 +28,9 @@ pub use input_forms::{INPUT_FORMS_SINCE, InputForms};
 pub use name_finder::NameFinder;
 pub use named_matrix::{NAMED_COLUMNS_SINCE, NamedMatrix};
 pub use origin::{FINGERPRINTS_SINCE, ORIGINS_SINCE, Origin};
+pub use provenance::{
+    NOTES_BYTES_MAX, NOTES_MAX, NoteError, Notes, PROVENANCE_SINCE, Provenance, check_notes, merge_notes,
+};
 pub use rollback::RollbackTarget;
 pub use settings::{
     DeviceKind, InstanceMode, OTHER_ENGINES_SINCE, Oversize, PRIORITY_LEVELS_MAX, QUEUE_TIMEOUT_MICROS_MAX,
@@ -94,6 +98,11 @@ pub struct Version {
     /// The class labels of a classifier's outputs. `None` if there are none, or no node has reported them since
     /// [`CLASSES_SINCE`].
     pub classes: Option<Arc<[OutputClasses]>>,
+    /// `None` if it was pushed below [`PROVENANCE_SINCE`].
+    pub provenance: Option<Provenance>,
+    /// Whether its push found an anomaly detector, which predicts -1 for an anomaly and 1 otherwise. It is stored with
+    /// `provenance`, and false without it.
+    pub is_detector: bool,
 }
 
 /// Feature level from which a version stores its packages.
@@ -246,6 +255,19 @@ impl Models {
 
     pub(crate) fn set_input_forms(&mut self, name: &ModelName, ordinal: Ordinal, forms: &InputForms) {
         self.update_version(name, ordinal, |version| version.input_forms = forms.clone());
+    }
+
+    pub(crate) fn set_provenance(
+        &mut self,
+        name: &ModelName,
+        ordinal: Ordinal,
+        provenance: Provenance,
+        is_detector: bool,
+    ) {
+        self.update_version(name, ordinal, |version| {
+            version.provenance = Some(provenance);
+            version.is_detector = is_detector;
+        });
     }
 
     pub(crate) fn set_classes(&mut self, name: &ModelName, ordinal: Ordinal, classes: &[OutputClasses]) {

@@ -163,6 +163,8 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 json_outputs: Box::default(),
                 column_order: Box::default(),
                 input_forms: Box::default(),
+                provenance: None,
+                is_detector: false,
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -179,6 +181,8 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 json_outputs: Box::default(),
                 column_order: Box::default(),
                 input_forms: Box::default(),
+                provenance: None,
+                is_detector: false,
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -195,6 +199,8 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 json_outputs: Box::default(),
                 column_order: Box::default(),
                 input_forms: Box::default(),
+                provenance: None,
+                is_detector: false,
                 model: digits(),
                 label: Some(label("v2")),
                 digest: digest(),
@@ -211,6 +217,8 @@ fn model_commands() -> Vec<(&'static str, Command)> {
                 json_outputs: Box::default(),
                 column_order: Box::default(),
                 input_forms: Box::default(),
+                provenance: None,
+                is_detector: false,
                 model: digits(),
                 label: None,
                 digest: digest(),
@@ -566,6 +574,7 @@ fn all_commands() -> impl Iterator<Item = (String, Command)> {
         .chain(crate::column_orders::commands())
         .chain(crate::input_forms::commands())
         .chain(crate::hash_keys::commands())
+        .chain(crate::provenance::commands())
         .chain(crate::classes::commands())
         .chain(handovers::commands())
         .chain(standings::commands())
@@ -591,6 +600,7 @@ fn all_events() -> impl Iterator<Item = (String, Event)> {
         .chain(crate::column_orders::events())
         .chain(crate::input_forms::events())
         .chain(crate::hash_keys::events())
+        .chain(crate::provenance::events())
         .chain(crate::classes::events())
         .chain(handovers::events())
         .chain(standings::events())
@@ -634,6 +644,7 @@ fn states() -> Vec<(&'static str, State)> {
         ("state-0601-v26", crate::column_orders::full_state()),
         ("state-0601-v27", crate::input_forms::full_state()),
         ("state-0601-v28", crate::hash_keys::full_state()),
+        ("state-0601-v29", crate::provenance::full_state()),
     ]
 }
 

@@ -212,6 +212,8 @@ pub fn register_with(
         json_outputs: Box::default(),
         column_order: Box::default(),
         input_forms: Box::default(),
+        provenance: None,
+        is_detector: false,
         model: model(name),
         label: version.map(label),
         digest: ArtifactDigest::new([digest; 32]),

@@ -32,6 +32,7 @@ mod ownership;
 mod packages;
 mod placement;
 mod plans;
+mod provenance;
 mod purity;
 mod requests;
 mod resources;

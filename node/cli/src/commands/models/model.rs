@@ -356,10 +356,11 @@ async fn delete(server: &str, args: DeleteModelArgs) -> Result<(), CliError> {
     let DeleteModelArgs { model, version } = args;
     let request_id = new_request_id();
     let Some(version) = version else {
-        client.delete_model(DeleteModelRequest { model: model.clone(), request_id }).await?;
+        client.delete_model(DeleteModelRequest { model: model.clone(), request_id, force: false }).await?;
         return output::print_done(&format!("{model} is deleted"));
     };
-    let request = DeleteVersionRequest { model: model.clone(), version: version.clone(), request_id };
+    let request =
+        DeleteVersionRequest { model: model.clone(), version: version.clone(), request_id, force: false };
     client.delete_version(request).await?;
     output::print_done(&format!("{model} {version} is deleted"))
 }
@@ -403,6 +404,7 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
         request_id: new_request_id(),
         origin: artifact.origin.clone(),
         default_settings: artifact.default_settings,
+        ..Default::default()
     };
 
     let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);

@@ -356,6 +356,8 @@ fn version_wire(running: &RunningNode, model: &Model, version: &Version) -> Vers
         usage: Vec::new(),
         idle: running.inference.is_idle(model.name.as_str(), version.ordinal.get()),
         classes: output_classes::to_wire(&classes),
+        provenance: version.provenance.as_ref().map(starling_api::provenance::to_wire),
+        is_detector: version.is_detector,
         json_outputs: version.json_outputs.clone(),
         column_order: version.column_order.clone(),
         time_inputs: Vec::from_iter(

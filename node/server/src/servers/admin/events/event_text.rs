@@ -55,8 +55,8 @@ pub(super) fn about(event: &Event, state: &State) -> Vec<String> {
 pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str> {
     use ModelEvent::{
         ClassesSet, ColumnOrderSet, ContractSet, IdleTimeSet, InputFormsSet, JsonOutputsSet, MemorySet,
-        ModelDeleted, OriginSet, PackagesSet, PlacementSet, SizeSet, VersionDeleted, VersionFailed,
-        VersionReady, VersionRegistered, VersionRetired, VersionRetried,
+        ModelDeleted, OriginSet, PackagesSet, PlacementSet, ProvenanceSet, SizeSet, VersionDeleted,
+        VersionFailed, VersionReady, VersionRegistered, VersionRetired, VersionRetried,
     };
 
     let model = match event {
@@ -78,6 +78,7 @@ pub(super) fn model_of<'a>(event: &'a Event, state: &'a State) -> Option<&'a str
             | JsonOutputsSet { model, .. }
             | ColumnOrderSet { model, .. }
             | InputFormsSet { model, .. }
+            | ProvenanceSet { model, .. }
             | SizeSet { model, .. },
         )
         | Event::Route(
@@ -192,6 +193,15 @@ fn describe_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> Stri
         ModelEvent::OriginSet { model, ordinal, origin } => {
             let run = origin.run.as_ref().map(|run| format!(", run {run}")).unwrap_or_default();
             format!("{model}: {} came from {}{run}", label(*ordinal), origin.address())
+        }
+        ModelEvent::ProvenanceSet { model, ordinal, provenance, .. } => {
+            let notes = provenance.notes.iter().map(|(name, text)| format!(", {name} {text}"));
+            format!(
+                "{model}: {} was pushed by {}{}",
+                label(*ordinal),
+                provenance.pushed_by.as_str(),
+                String::from_iter(notes)
+            )
         }
         ModelEvent::ClassesSet { model, ordinal, .. } => {
             format!("{model}: the classes of {} are stored", label(*ordinal))
@@ -420,7 +430,12 @@ fn percent(weight: PartsPerMillion) -> String {
 
 /// Whether the event has only notes that a controller keeps for itself.
 pub(super) fn is_internal(event: &Event) -> bool {
-    matches!(event, Event::Resource(ResourceEvent::ResourceDetailsSet { details }) if details.iter().all(is_note))
+    match event {
+        Event::Resource(ResourceEvent::ResourceDetailsSet { details }) => details.iter().all(is_note),
+        // `VersionRegistered` reports the same push.
+        Event::Model(ModelEvent::ProvenanceSet { .. }) => true,
+        _ => false,
+    }
 }
 
 /// The names of a controller's internal details start with a dot.

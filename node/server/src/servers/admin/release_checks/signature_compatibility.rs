@@ -442,6 +442,8 @@ mod tests {
             json_outputs: Vec::new(),
             column_order: Vec::new(),
             input_forms: Default::default(),
+            provenance: None,
+            is_detector: false,
         }
     }
 

@@ -108,6 +108,8 @@ fn make_ready(
                 json_outputs: request.json_outputs.clone().into(),
                 column_order: request.column_order.clone().into(),
                 input_forms: Box::default(),
+                provenance: None,
+                is_detector: false,
             },
         )?;
     }

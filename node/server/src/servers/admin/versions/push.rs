@@ -10,10 +10,13 @@ use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt};
 use starling_api::version_settings;
-use starling_domain::models::{INHERITANCE_SINCE, InputForms, Origin, OutputClasses, VersionSettings};
+use starling_domain::models::{
+    INHERITANCE_SINCE, InputForms, Notes, Origin, OutputClasses, PROVENANCE_SINCE, Provenance,
+    VersionSettings, merge_notes,
+};
 use starling_domain::{
     ArtifactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, RequestId, Signature,
-    State, Version, VersionLabel, VersionRef,
+    State, Version, VersionLabel, VersionRef, WallTime,
 };
 use starling_engine::bundle::{self, ENTRY_OPTION, ModelKind, OPTIONS_FILE};
 use starling_engine::json_outputs::OutputForms;
@@ -48,6 +51,9 @@ pub(super) struct PushMetadata {
     request_id: RequestId,
     origin: Option<Origin>,
     default_settings: bool,
+    /// The explicit and the automatic notes together.
+    notes: Notes,
+    has_explicit_notes: bool,
 }
 
 impl PushMetadata {
@@ -81,6 +87,13 @@ pub(super) async fn receive_artifact(
     };
     let announced = push_metadata(header, node.settings.max_artefact_bytes)?;
     caller.models.check(announced.model.as_str())?;
+    if announced.has_explicit_notes
+        && supported_level(&node.running()?.consensus.applied().state) < PROVENANCE_SINCE
+    {
+        return Err(Status::failed_precondition(
+            "notes need all nodes to be upgraded; push without them until then",
+        ));
+    }
     let mut upload = node
         .running()?
         .artifacts
@@ -153,6 +166,7 @@ pub(crate) async fn push(
         json_outputs,
         column_order,
         input_forms,
+        is_detector: false,
     };
     let pushed = register(running, &caller, announced, contents).await?;
     let origin_notice = match origin {
@@ -301,6 +315,8 @@ fn push_metadata(header: Header, max_artefact_bytes: u64) -> Result<PushMetadata
         size_bytes: header.size_bytes,
         request_id: request_id(&header.request_id)?,
         default_settings: header.default_settings,
+        notes: merge_notes(&header.notes, &header.automatic_notes).map_err(invalid)?,
+        has_explicit_notes: header.notes.values().any(|text| !text.is_empty()),
         origin: header
             .origin
             .map(|origin| Origin::new(&origin.source, optional(origin.run), &origin.fingerprint)),
@@ -449,15 +465,33 @@ struct Contents {
     json_outputs: Vec<String>,
     column_order: Vec<String>,
     input_forms: InputForms,
+    is_detector: bool,
 }
 
 async fn register(
     running: &RunningNode,
     caller: &Caller,
     announced: PushMetadata,
-    Contents { digest, size_bytes, signature, packages, contract, json_outputs, column_order, input_forms }: Contents,
+    contents: Contents,
 ) -> Result<PushVersionResponse, Status> {
-    let PushMetadata { model, label, settings, request_id, .. } = announced;
+    let Contents {
+        digest,
+        size_bytes,
+        signature,
+        packages,
+        contract,
+        json_outputs,
+        column_order,
+        input_forms,
+        is_detector,
+    } = contents;
+    let PushMetadata { model, label, settings, request_id, notes, .. } = announced;
+    let has_provenance = supported_level(&running.consensus.applied().state) >= PROVENANCE_SINCE;
+    let provenance = has_provenance.then(|| Provenance {
+        pushed_by: caller.principal.clone(),
+        pushed_at: WallTime::from_unix_micros(starling_timing::unix_micros()),
+        notes,
+    });
     let register = ModelCommand::RegisterVersion {
         model: model.clone(),
         label: label.clone(),
@@ -470,6 +504,8 @@ async fn register(
         json_outputs: json_outputs.into(),
         column_order: column_order.into(),
         input_forms: input_forms.into(),
+        provenance: provenance.map(Box::new),
+        is_detector,
     };
 
     let consensus = &running.consensus;
