@@ -1,6 +1,6 @@
-//! A version's provenance in messages and as text.
+//! A version's provenance in the messages of the admin API.
 
-use starling_domain::models::{Notes, Provenance};
+use starling_domain::models::Provenance;
 use starling_proto::admin::Provenance as ProvenanceWire;
 
 pub fn to_wire(provenance: &Provenance) -> ProvenanceWire {
@@ -10,11 +10,4 @@ pub fn to_wire(provenance: &Provenance) -> ProvenanceWire {
         pushed_at: jiff::Timestamp::from_second(seconds).unwrap_or_default().to_string(),
         notes: provenance.notes.clone(),
     }
-}
-
-/// The line for a push that finds its version unchanged, if an explicit note differs from the stored one.
-pub fn unchanged_notes_notice(label: &str, stored: Option<&Notes>, explicit: &Notes) -> Option<String> {
-    let stored_text = |name: &str| stored.and_then(|notes| notes.get(name)).map_or("", String::as_str);
-    let differs = explicit.iter().any(|(name, text)| stored_text(name) != text);
-    differs.then(|| format!("{label} keeps the notes of its first push"))
 }

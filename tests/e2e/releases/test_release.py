@@ -1,5 +1,6 @@
 """`starling release`, sources in manifests, and the gate on model quality."""
 
+import datetime
 import functools
 import http.server
 import json
@@ -150,6 +151,109 @@ class Command(ReleaseTest):
     def apply(self, spec):
         manifest = {"apiVersion": "starling/v1", "kind": "Model", "metadata": {"name": "m"}, "spec": spec}
         return self.node.attempt("apply", "-f", "-", text=json.dumps(manifest))
+
+
+class Notes(ReleaseTest):
+    def setUp(self):
+        super().setUp()
+        self.git("init")
+        self.first_commit = self.commit()
+
+    def git(self, *arguments):
+        identity = ["-c", "user.name=Ada", "-c", "user.email=ada@example.org", "-c", "commit.gpgsign=false"]
+        done = subprocess.run(["git", *identity, *arguments], cwd=self.folder, capture_output=True, check=True)
+        return done.stdout.decode().strip()
+
+    def commit(self):
+        self.git("add", ".")
+        self.git("commit", "--allow-empty", "--message", "Train")
+        return self.git("rev-parse", "HEAD")
+
+    def notes(self, node):
+        return [version["provenance"]["notes"] for version in self.versions(node)]
+
+    def test_a_version_has_its_commit_its_notes_and_who_pushed_it(self):
+        node = self.start()
+        token = node.run("token", "create", "ci", "--role", "deployer").split()[-1]
+        release = functools.partial(node.attempt, "release", "m", self.onnx(), token=token)
+        self.assert_ends(release("--note", "data=s3://lake/train/2026-11"), 0)
+        provenance = self.versions(node)[0]["provenance"]
+        self.assertEqual(provenance["notes"], {"commit": self.first_commit, "data": "s3://lake/train/2026-11"})
+        age = datetime.datetime.now(datetime.UTC) - datetime.datetime.fromisoformat(provenance["pushed_at"])
+        self.assertLess(abs(age.total_seconds()), LIMIT_SECONDS)
+        described = " ".join(node.run("describe", "version", "m", "v1").split())
+        self.assertIn(f"pushed by token:ci at {provenance['pushed_at']} note commit {self.first_commit}", described)
+
+        self.commit()
+        self.assertNotIn("keeps the notes", release("--note", "data=s3://lake/train/2026-11").stderr)
+        self.assert_ends(release("--note", "data=other"), 0, "note: v1 keeps the notes of its first push")
+        again = node.attempt("model", "push", "m", self.onnx(), "--label", "v1", "--note", "data=other")
+        self.assert_ends(again, 0, "note: v1 keeps the notes of its first push")
+        self.assertEqual([version["provenance"] for version in self.versions(node)], [provenance])
+
+        self.assert_ends(node.attempt("release", "m", self.onnx("Neg"), "--note", "commit="), 0)
+        self.assertEqual(self.notes(node)[1], {})
+
+    def test_a_manifest_from_a_later_commit_changes_nothing(self):
+        node = self.start()
+        manifest = self.folder / "m.yaml"
+        text = "{ apiVersion: starling/v1, kind: Model, metadata: { name: m }, spec: { versions: { v1: %s } } }"
+        manifest.write_text(text % f"{{ artifact: {self.onnx().name}, notes: {{ run: 1.10 }} }}")
+        node.run("apply", "-f", manifest)
+        self.commit()
+        again = node.attempt("apply", "-f", manifest)
+        self.assertEqual((again.stdout, again.stderr), ("model m: nothing changed\n", ""))
+        manifest.write_text(manifest.read_text().replace("1.10", "2"))
+        self.assert_ends(node.attempt("apply", "-f", manifest), 0, "nothing changed", "v1 keeps the notes")
+        self.assertEqual(self.notes(node), [{"commit": self.first_commit, "run": "1.10"}])
+
+        node.run("model", "push", "m", self.onnx("Neg"))
+        self.assertEqual(self.notes(node)[1], {"commit": self.git("rev-parse", "HEAD") + "-dirty"})
+
+    def test_invalid_notes_are_refused_and_no_password_is_printed(self):
+        node = self.start()
+        for notes, reason in [
+            ([f"n{number}=x" for number in range(17)], "at most 16 notes"),
+            (["a=" + "x" * 2048], "at most 2048 bytes"),
+            (["a=one\ntwo"], "control character"),
+            (["data=postgres://ada:hunter2@db/train"], "remove the password"),
+            (["data"], "NAME=TEXT"),
+        ]:
+            refused = node.attempt("model", "push", "m", self.onnx(), *(f"--note={note}" for note in notes))
+            self.assert_ends(refused, 2, reason)
+            self.assertNotIn("hunter2", refused.stderr)
+        node.run("model", "push", "m", self.onnx(), "--note", "data=postgres://ada@db/train")
+        self.assertEqual(len(self.versions(node)), 1)
+
+    @pytest.mark.long
+    def test_the_complete_sample_is_described_and_an_inherited_one_is_not(self):
+        node = self.start()
+        rows = pandas.DataFrame({"x": numpy.linspace(-1, 1, 700)})
+        (folder := self.folder / "model").mkdir()
+        joblib.dump(LogisticRegression().fit(rows, rows.x > 0), folder / "model.joblib")
+        rows.to_parquet(self.folder / "rows.parquet")
+        rows[:300].to_csv(folder / "sample.csv", index=False)
+
+        def described(file, count):
+            digest = subprocess.run(["sha256sum", file], capture_output=True, text=True, check=True).stdout.split()[0]
+            return {"commit": self.first_commit, "sample.rows": count, "sample.sha256": digest}
+
+        node.run("model", "push", "m", folder)
+        node.run("model", "push", "m", folder, "--sample", self.folder / "rows.parquet")
+        node.run("model", "push", "m", folder, "--note", "sample.rows=all")
+        joblib.dump(LogisticRegression(C=9).fit(rows, rows.x > 0), self.folder / "next.joblib")
+        self.assertIn("the example rows", node.run("release", "m", self.folder / "next.joblib"))
+        expected = [described(folder / "sample.csv", "300"), described(self.folder / "rows.parquet", "700")]
+        expected += [described(folder / "sample.csv", "all"), {"commit": self.first_commit}]
+        self.assertEqual(self.notes(node), expected)
+
+    @pytest.mark.long
+    def test_below_level_21_automatic_notes_are_left_out_and_explicit_ones_refused(self):
+        node = self.start("--announce-feature-level", "20")
+        refused = node.attempt("model", "push", "m", self.onnx(), "--note", "a=b")
+        self.assert_ends(refused, 1, "upgrade all nodes first")
+        node.run("model", "push", "m", self.onnx())
+        self.assertEqual([version["provenance"] for version in self.versions(node)], [None])
 
 
 @pytest.mark.long

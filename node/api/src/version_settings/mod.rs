@@ -52,6 +52,19 @@ pub struct VersionSpec {
     /// `prediction`. A version that gives others is refused
     #[arg(long, value_name = "FILE")]
     pub sample_predictions: Option<PathBuf>,
+    /// A note on the version, such as data=s3://lake/train; may be repeated. Notes never change, stay in the events
+    /// for good, and are read by every role. An empty text removes an automatic note, such as `commit`
+    #[arg(long, value_name = "NAME=TEXT", value_parser = note)]
+    #[serde(skip)]
+    note: Vec<(String, String)>,
+    /// Notes on the version by name. They never change, stay in the events for good, and are read by every role. An
+    /// empty text removes an automatic note, such as `commit`
+    #[arg(skip)]
+    notes: Option<BTreeMap<String, String>>,
+    /// Replaces an automatic note. The Python client describes its complete sample with it
+    #[arg(long, hide = true, value_name = "NAME=TEXT", value_parser = note)]
+    #[serde(skip)]
+    pub automatic_note: Vec<(String, String)>,
     /// How the model's files are interpreted
     #[command(flatten)]
     #[serde(default)]
@@ -161,6 +174,11 @@ fn micros(text: &str) -> Result<Micros, String> {
     duration::micros(text).map(Micros)
 }
 
+fn note(text: &str) -> Result<(String, String), &'static str> {
+    let (name, text) = text.split_once('=').ok_or("write NAME=TEXT, such as data=s3://lake/train")?;
+    Ok((name.to_owned(), text.to_owned()))
+}
+
 fn size(text: &str) -> Result<Size, String> {
     parse_bytes(text).map(Size).ok_or_else(|| format!("'{text}' is not a size such as 512MiB or 2GiB"))
 }
@@ -231,6 +249,14 @@ impl VersionSpec {
         options.columns = options.columns.or_else(|| self.columns.clone());
         options.outputs.extend(self.outputs.clone().into_iter().flatten());
         options
+    }
+
+    /// Returns the notes of the flags or the manifest, if the cluster would accept them.
+    pub fn checked_notes(&self) -> Result<models::Notes, models::NoteError> {
+        let mut notes = self.notes.clone().unwrap_or_default();
+        notes.extend(self.note.iter().cloned());
+        models::check_notes(&notes)?;
+        Ok(notes)
     }
 
     /// Returns the settings for the model's compiled file, which already holds the sample and the steps.

@@ -13,6 +13,7 @@ mod golden;
 pub(crate) mod import_mlserver;
 mod import_triton;
 pub(crate) mod model;
+pub(crate) mod notes;
 mod output_meaning;
 pub(crate) mod pull;
 

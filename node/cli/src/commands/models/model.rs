@@ -11,6 +11,7 @@ use starling_api::client::connection::{Channel, admin, new_request_id};
 use starling_api::version_settings::VersionSpec;
 use starling_connectors::sources::ModelSource;
 use starling_domain::FeatureLevel;
+use starling_domain::models::PROVENANCE_SINCE;
 use starling_engine::{CHAIN_NOTE, EQUALS_TRAINING};
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::push_version_request::{self, Part};
@@ -28,6 +29,7 @@ use super::export_onnx::{self, ExportOnnxArgs};
 use super::golden::{self, GoldenArgs};
 use super::import_mlserver::{self, ImportMlServerArgs};
 use super::import_triton::{self, ImportTritonArgs};
+use super::notes::PushNotes;
 use super::pull::{self, PullArgs};
 use crate::interruption::unless_interrupted;
 use crate::output::{OutputFormat, ProgressFormat};
@@ -120,6 +122,12 @@ pub struct PushArgs {
     version: VersionSpec,
 }
 
+impl PushArgs {
+    fn notes(&self) -> Result<PushNotes, CliError> {
+        PushNotes::new(&self.version, &self.file, Path::new(""))
+    }
+}
+
 #[derive(Debug, Args)]
 pub struct DeleteModelArgs {
     /// Name of the model
@@ -147,6 +155,8 @@ pub async fn run(server: &str, command: ModelSubcommand) -> Result<(), CliError>
 
 async fn push(server: &str, args: &PushArgs) -> Result<(), CliError> {
     args.output.begin();
+    // Invalid notes are refused before anything is fetched.
+    args.notes()?;
     monitor::check(server, &args.model, args.monitor.as_deref()).await?;
     if args.remote.is_some() {
         let no_local_model = LocalCopy::at(Path::new(""));
@@ -235,7 +245,9 @@ async fn push_file(
         (label, _) => label.clone().unwrap_or_default(),
     };
 
-    let answer = upload(&mut client, model, &label, settings, &file).await?;
+    let notes = args.notes()?;
+    let notes = if local.source.is_some() { notes.with_fetched(&local.path) } else { notes };
+    let answer = upload(&mut client, model, &label, settings, &file, &notes).await?;
     let PushVersionResponse { ordinal, label, sha256, changed, .. } = answer;
     if changed {
         let digest: String = sha256.chars().take(12).collect();
@@ -268,6 +280,7 @@ async fn wait_and_report(
     label: &str,
 ) -> Result<(), CliError> {
     let model = &args.model;
+    args.notes()?.report_if_ignored(client, model, label).await?;
     if args.no_wait {
         output::print_done(&format!("see it become ready: starling get versions {model}"))?;
     } else {
@@ -318,7 +331,7 @@ pub fn print_ready(Version { model, label, engine, .. }: &Version) -> Result<(),
 }
 
 /// Returns no versions if the model does not exist yet.
-async fn versions(client: &mut AdminClient<Channel>, model: &str) -> Result<Vec<Version>, CliError> {
+pub async fn versions(client: &mut AdminClient<Channel>, model: &str) -> Result<Vec<Version>, CliError> {
     let request = ListRequest { model: model.to_owned(), ..Default::default() };
     match client.list_versions(request).await {
         Ok(answer) => Ok(answer.into_inner().versions),
@@ -373,9 +386,19 @@ pub async fn upload(
     label: &str,
     settings: VersionSettings,
     artifact: &LocalArtifact,
+    notes: &PushNotes,
 ) -> Result<PushVersionResponse, CliError> {
+    // A node of an earlier release would ignore the notes.
+    if notes.explicit.values().any(|text| !text.is_empty()) {
+        require_level(client, PROVENANCE_SINCE, "notes", "notes on versions").await?;
+    }
     artifact.notes().iter().for_each(|line| output::note(line));
-    let answer = send(model, label, settings, artifact, |parts| client.push_version(parts)).await?;
+    let header = push_version_request::Header {
+        notes: notes.explicit.clone(),
+        automatic_notes: notes.automatic().await,
+        ..header(model, label, settings, artifact)
+    };
+    let answer = send_with_header(header, artifact, |parts| client.push_version(parts)).await?;
     if !answer.notice.is_empty() {
         output::note(&format!("note: {model} {}: {}", answer.label, answer.notice));
     }
@@ -393,9 +416,16 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
     artifact: &LocalArtifact,
     call: impl FnOnce(ReceiverStream<PushVersionRequest>) -> Call,
 ) -> Result<Answer, CliError> {
-    artifact.check_parts()?;
-    artifact.check_private_files()?;
-    let header = push_version_request::Header {
+    send_with_header(header(model, label, settings, artifact), artifact, call).await
+}
+
+fn header(
+    model: &str,
+    label: &str,
+    settings: VersionSettings,
+    artifact: &LocalArtifact,
+) -> push_version_request::Header {
+    push_version_request::Header {
         model: model.to_owned(),
         label: label.to_owned(),
         settings: Some(settings),
@@ -405,10 +435,19 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
         origin: artifact.origin.clone(),
         default_settings: artifact.default_settings,
         ..Default::default()
-    };
+    }
+}
+
+async fn send_with_header<Answer, Call: Future<Output = tonic::Result<tonic::Response<Answer>>>>(
+    header: push_version_request::Header,
+    artifact: &LocalArtifact,
+    call: impl FnOnce(ReceiverStream<PushVersionRequest>) -> Call,
+) -> Result<Answer, CliError> {
+    artifact.check_parts()?;
+    artifact.check_private_files()?;
 
     let (sender, receiver) = mpsc::channel(CHUNKS_IN_FLIGHT);
-    let bar = progress_bar(artifact.size_bytes, &format!("{model} {label}"));
+    let bar = progress_bar(artifact.size_bytes, &format!("{} {}", header.model, header.label));
     let reader = {
         let artifact = artifact.clone();
         let bar = bar.clone();
@@ -424,7 +463,6 @@ pub async fn send<Answer, Call: Future<Output = tonic::Result<tonic::Response<An
 }
 
 /// Fails if a node runs a release that is too old for `option`.
-#[expect(dead_code, reason = "no option needs more than the minimum feature level yet")]
 pub(crate) async fn require_level(
     client: &mut AdminClient<Channel>,
     level: FeatureLevel,

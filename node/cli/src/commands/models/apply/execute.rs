@@ -40,7 +40,8 @@ pub async fn execute(
             ApplyStep::Push { position, label } => {
                 let Some(desired) = manifest.versions.get(*position) else { continue };
                 let response =
-                    model::upload(client, name, label, desired.settings, &desired.artifact).await?;
+                    model::upload(client, name, label, desired.settings, &desired.artifact, &desired.notes)
+                        .await?;
                 output::print_done(&format!("model {name}: pushed {label} (ordinal {})", response.ordinal))?;
                 if pushed == Some(label) {
                     names.after_pushes(client, name, label, timeout).await?;
@@ -73,6 +74,10 @@ pub async fn execute(
                 configure_route(client, name, rules.as_deref(), shadows.as_deref(), timeout).await?
             }
         }
+    }
+
+    for version in &manifest.versions {
+        version.notes.report_if_ignored(client, name, &version.label).await?;
     }
 
     if args.wait {

@@ -54,6 +54,7 @@ pub struct DesiredVersion {
     pub label: String,
     pub artifact: LocalArtifact,
     pub settings: VersionSettings,
+    pub notes: super::super::notes::PushNotes,
     /// Set until `artifact` has been fetched from its source.
     pub to_fetch: Option<Box<super::sources::PendingFetch>>,
 }

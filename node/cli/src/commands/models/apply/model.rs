@@ -32,6 +32,7 @@ use super::rules_and_shadows::{RuleForm, ShadowForm, rules, shadows};
 use super::sources::PendingFetch;
 use super::values::{Weight, at, millis, parse};
 use super::{CliError, envelope};
+use crate::commands::models::notes::PushNotes;
 use crate::packing::artifact::LocalArtifact;
 use crate::packing::push_from::source_in;
 
@@ -165,12 +166,14 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
     version_settings::check(&settings).map_err(|refused| FieldError::new("", refused.to_string()))?;
     let invalid = |error: CliError| FieldError::new("", error.to_string());
     let label = label.to_string();
+    let notes = PushNotes::new(&form, std::slice::from_ref(&form.artifact), folder);
+    let notes = at("notes", notes.map_err(invalid))?;
     let path = folder.join(&form.artifact);
     match (&form.remote, form.artifact.as_os_str().is_empty()) {
         (Some(remote), true) => {
             let name = remote.as_str().map_or_else(|| name_of_remote(model, &label), str::to_owned);
             let artifact = LocalArtifact::from_remote(&name, &form, folder).map_err(invalid)?;
-            return Ok(DesiredVersion { label, artifact, settings, to_fetch: None });
+            return Ok(DesiredVersion { label, artifact, settings, notes, to_fetch: None });
         }
         (Some(_), false) => return Err(FieldError::new("", "has both `artifact` and `remote`; remove one")),
         (None, true) => {
@@ -181,9 +184,15 @@ fn version(model: &str, label: &str, form: VersionSpec, folder: &Path) -> Parsed
     let source = if path.exists() { None } else { source_in(&form.artifact).map_err(invalid)? };
     let Some(source) = source else {
         let artifact = LocalArtifact::from_version(&path, &form, folder).map_err(invalid)?;
-        return Ok(DesiredVersion { label, artifact, settings, to_fetch: None });
+        return Ok(DesiredVersion { label, artifact, settings, notes, to_fetch: None });
     };
     let to_fetch = Some(Box::new(PendingFetch { source, spec: form, folder: folder.to_owned() }));
     // The artifact is a placeholder until the source has been fetched.
-    Ok(DesiredVersion { label, artifact: LocalArtifact::in_cluster(String::new()), settings, to_fetch })
+    Ok(DesiredVersion {
+        label,
+        artifact: LocalArtifact::in_cluster(String::new()),
+        settings,
+        notes,
+        to_fetch,
+    })
 }

@@ -264,6 +264,7 @@ mod tests {
         let artifact = LocalArtifact::read(&path, &[]).unwrap();
         DesiredVersion {
             to_fetch: None,
+            notes: Default::default(),
             label: label.to_owned(),
             artifact,
             settings: VersionSettings::default(),

@@ -10,8 +10,8 @@ use starling_engine::outputs::output_classes;
 use starling_monitoring::inference_log::{Capture, unmatched_names};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{
-    GetResourceRequest, ListErrorsRequest, ListRequest, Model, Node, Origin, RequestError, SeriesResponse,
-    Tensor, Version,
+    GetResourceRequest, ListErrorsRequest, ListRequest, Model, Node, Origin, Provenance, RequestError,
+    SeriesResponse, Tensor, Version,
 };
 use starling_resources::Kind;
 use starling_resources::document::spec;
@@ -309,6 +309,10 @@ fn facts(model: &Model, version: &Version) -> Vec<String> {
     if let Some(Origin { source, run, .. }) = &version.origin {
         let run = if run.is_empty() { String::new() } else { format!(", run {run}") };
         facts.push(format!("from       {source}{run}"));
+    }
+    if let Some(Provenance { pushed_by, pushed_at, notes }) = &version.provenance {
+        facts.push(format!("pushed     by {} at {pushed_at}", pushed_by.replace(char::is_control, " ")));
+        facts.extend(notes.iter().map(|(name, text)| format!("note       {name} {text}")));
     }
 
     facts.extend(

@@ -177,7 +177,15 @@ async fn push(
         let label = label(version.number);
         let no_golden_samples = [];
         let artifact = LocalArtifact::read(&version.file, &no_golden_samples)?;
-        let answer = upload(client, name, &label, plan.mapped.settings, &artifact).await?;
+        let answer = upload(
+            client,
+            name,
+            &label,
+            plan.mapped.settings,
+            &artifact,
+            &super::notes::PushNotes::default(),
+        )
+        .await?;
         is_changed |= answer.changed;
         *warnings += usize::from(!answer.notice.is_empty());
         wait_until_ready(client, name, &label, timeout).await?;

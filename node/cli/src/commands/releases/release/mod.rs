@@ -6,7 +6,7 @@
 mod candidate;
 mod plan;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -26,6 +26,7 @@ use tonic::{Code, Status};
 use self::candidate::Candidate;
 use self::plan::ReleasePlan;
 use super::rollout;
+use crate::commands::models::notes::PushNotes;
 use crate::commands::models::{apply, model};
 use crate::commands::operations::cluster::feature_level;
 use crate::interruption::unless_interrupted;
@@ -102,6 +103,12 @@ pub struct ReleaseArgs {
     output: ProgressFormat,
     #[command(flatten)]
     version: VersionSpec,
+}
+
+impl ReleaseArgs {
+    fn notes(&self) -> Result<PushNotes, CliError> {
+        PushNotes::new(&self.version, &self.source, Path::new(""))
+    }
 }
 
 /// The model and its rollouts, as the cluster has them.
@@ -210,6 +217,7 @@ pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
         "a rollout that has started continues; run the command again to continue the release";
     args.output.begin();
     unless_interrupted(interruption_note, async {
+        let notes = args.notes()?;
         monitor::check(server, &args.model, args.monitor.as_deref()).await?;
         let mut started = Box::pin(begin(server, &args)).await;
         for _ in 1..TRIES_MAX {
@@ -221,6 +229,9 @@ pub async fn run(server: &str, args: ReleaseArgs) -> Result<(), CliError> {
             started = Box::pin(begin(server, &args)).await;
         }
         let Started { label, rollout } = started?;
+        if let Some(label) = &label {
+            notes.report_if_ignored(&mut admin(server).await?, &args.model, label).await?;
+        }
         match &rollout {
             Some(name) if args.wait => rollout::follow(server, name.clone(), args.timeout).await?,
             Some(name) => output::print_done(&format!("`starling rollout watch {name}` shows the rollout"))?,
@@ -392,7 +403,8 @@ async fn push(
     let Candidate { artifact, settings, copy, .. } = candidate;
     let mut label = label_for(args, cluster, candidate);
     if cluster.pushed(candidate, args.label.as_deref()).is_none() {
-        let uploaded = model::upload(&mut client, &args.model, &label, *settings, artifact).await;
+        let notes = args.notes()?.with_fetched(&copy.path);
+        let uploaded = model::upload(&mut client, &args.model, &label, *settings, artifact, &notes).await;
         label = uploaded.map_err(|error| copy.name_source(error))?.label;
     }
     model::print_ready(&wait_until_ready(&mut client, &args.model, &label, args.load_timeout).await?)?;
