@@ -6,6 +6,7 @@ mod measuring;
 mod score_range;
 mod scores;
 mod single_score;
+mod targets;
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -49,6 +50,8 @@ pub struct MeasuredOutputs {
     pub score: Option<OutputSelection>,
     /// The predicted number, for RMSE and MAE.
     pub number: Option<OutputSelection>,
+    /// For a classifier with several targets, the element of each of these outputs that is measured, from 0.
+    pub target: Option<usize>,
 }
 
 /// The classes of each output, as the model's first result names them.
@@ -112,6 +115,11 @@ impl RowReceiver for ScoreCollector {
         let Some(truth) = rows.columns().first().filter(|truth| !truth.is_empty()) else { return Ok(()) };
 
         let outputs = &rows.columns()[rows.num_columns().saturating_sub(self.output_names.len())..];
+        let measured_part = |output: &ArrayRef| match output.as_list_opt::<i32>().zip(self.outputs.target) {
+            Some((lists, target)) => targets::elements(lists, target, |_| true),
+            None => Ok(ArrayRef::clone(output)),
+        };
+        let outputs = outputs.iter().map(measured_part).collect::<Result<Vec<_>, _>>()?;
         let truth = cast(truth, &DataType::Utf8)?;
         let classes = self.outputs.class.and_then(|class| outputs.get(class));
         let classes = classes.filter(|classes| !classes.data_type().is_nested());
@@ -176,7 +184,10 @@ impl ScoreCollector {
     /// Returns the model to score the rows with, and the receiver for its results.
     pub fn from_model(model: Arc<dyn RowModel>, outputs: MeasuredOutputs) -> (Arc<dyn RowModel>, Self) {
         let quality = Self::new(model.outputs().iter().map(|output| output.name.clone()).collect(), outputs);
-        (one_column_per_output(model, Arc::clone(&quality.class_names)), quality)
+        // With several targets, the model's class names number the targets, so they are ignored.
+        let class_names =
+            if outputs.target.is_some() { Arc::default() } else { Arc::clone(&quality.class_names) };
+        (one_column_per_output(model, class_names), quality)
     }
 
     /// Names the columns of the score. A single score is that of the last class.

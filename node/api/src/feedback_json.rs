@@ -112,6 +112,9 @@ fn to_feedback(item: Item, defaults: &ItemDefaults) -> Result<FeedbackItem, Stri
             let number = number.as_f64().ok_or("'value' is too large")?;
             outcomes.push(Said::Value(number));
         }
+        Some(Value::Array(_)) => {
+            return Err("'value' is a list, but a row has one label; send that of one target, and choose the target with `quality.score`, as in probabilities[2]".to_owned());
+        }
         Some(_) => return Err("'value' must be a finite number, true or false".to_owned()),
     }
 
@@ -218,6 +221,7 @@ mod tests {
                 .contains("must be a time")
         );
         assert!(item_of_text("[1]").is_err());
+        assert!(invalid(r#"{"decision": "A", "value": [0, 1]}"#).contains("`quality.score`"));
         assert_eq!(invalid(r#"{"decision": "A", "item": NaN}"#), "'item' must be a string or a number");
     }
 }

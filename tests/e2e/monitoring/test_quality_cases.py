@@ -3,24 +3,30 @@
 The times of labels are derived from the logged times of the predictions, so a millisecond can stand for a day."""
 
 import json
+import os
+import re
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
+import joblib
 import lightgbm
 import numpy as np
 import onnx.parser
 import onnx_file
 import pandas as pd
 import pytest
+import warm_python
 import xgboost
 from scipy import special, stats
 from skl2onnx import to_onnx
 from sklearn import metrics
 from sklearn.ensemble import RandomForestClassifier
-from sklearn.linear_model import LogisticRegression
+from sklearn.linear_model import LinearRegression, LogisticRegression
+from sklearn.multiclass import OneVsRestClassifier
 
-from node import Node, eventually
+from node import ROOT, Node, eventually
 
 pytestmark = pytest.mark.long
 
@@ -31,6 +37,8 @@ MILLISECOND = pd.Timedelta(milliseconds=1)
 def setUpModule():
     global folder, node
     folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-quality-cases-")))
+    unittest.enterModuleContext(warm_python.as_default("pandas", "sklearn.ensemble"))
+    unittest.enterModuleContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
     node = Node("--job-places", folder)
     unittest.addModuleCleanup(node.stop)
 
@@ -391,6 +399,156 @@ class Classes(Case):
         self.assertEqual(comparison["rows"], 300)
         gain = trees.score(rows, is_yes) - linear.score(rows.to_numpy(), truth)
         self.assertAlmostEqual(comparison["metrics"]["accuracy"]["difference"]["value"], gain, delta=1e-9)
+
+
+class Fitted(Case):
+    """Cases with saved models of scikit-learn, whose labels are joined by the position of the row."""
+
+    def saved(self, estimator):
+        path = folder / f"{type(estimator).__name__}.joblib"
+        joblib.dump(estimator, path)
+        return path
+
+    def serve_rows(self, model, file, features, *flags, **capture):
+        columns = [f"x{index}" for index in range(features.shape[1])]
+        serve(model, ["id"], file, "--columns", ",".join(columns), *flags, **capture)
+        predict(model, pd.DataFrame(features, columns=columns).assign(id=range(len(features))))
+
+    def labels(self, truth):
+        return table(pd.DataFrame({"id": range(len(truth)), "truth": list(truth)}), "fitted.parquet")
+
+    def assert_refused(self, message, model, truth, **settings):
+        with self.assertRaisesRegex(AssertionError, message):
+            declare(model, self.labels(truth), **settings)
+
+    def assert_report_fails(self, message, model, truth, **settings):
+        declare(model, self.labels(truth), **settings)
+        done = node.attempt("quality", model)
+        self.assertNotEqual(done.returncode, 0, done.stdout)
+        self.assertRegex(" ".join(done.stderr.split()), message)
+
+
+class Targets(Fitted):
+    def setUp(self):
+        super().setUp()
+        self.rows = self.random.normal(size=(300, 3))
+        self.amounts = self.rows + self.random.normal(size=(300, 3))
+        self.tags = (self.amounts > 0).astype(int)
+
+    def test_each_target_of_a_multilabel_model_is_measured_and_replayed(self):
+        forest = RandomForestClassifier(5, max_depth=3, random_state=0).fit(self.rows, self.tags)
+        linear = OneVsRestClassifier(LogisticRegression()).fit(self.rows, self.tags)
+        self.serve_rows("tags", self.saved(forest), self.rows)
+        node.run("model", "push", "tags", self.saved(linear), "--label", "v2", "--columns", "x0,x1,x2")
+        for target, truth in enumerate(self.tags.T):
+            scores = forest.predict_proba(self.rows)[target][:, 1]
+            for setting in ({"score": f"probabilities[{target + 1}]"}, {"prediction": f"label[{target + 1}]"}):
+                with self.subTest(setting):
+                    self.assertIn(f"target {target + 1} of 3", declare("tags", self.labels(truth), **setting))
+                    self.assert_values(
+                        report("tags"),
+                        auc=metrics.roc_auc_score(truth, scores),
+                        recall=metrics.recall_score(truth, forest.predict(self.rows)[:, target]),
+                        brier=metrics.brier_score_loss(truth, scores),
+                    )
+        replayed = report("tags", "v1", "v2")["comparison"]["metrics"]["auc"]["candidate"]["value"]
+        self.assertAlmostEqual(replayed, metrics.roc_auc_score(truth, linear.predict_proba(self.rows)[:, 2]))
+
+    def test_a_target_must_be_chosen(self):
+        linear = OneVsRestClassifier(LogisticRegression()).fit(self.rows, self.tags)
+        self.serve_rows("choice", self.saved(linear), self.rows)
+        for settings, message in [
+            ({}, r"has 3 targets.*`score: probabilities\[N\]`"),
+            ({"score": "probabilities[4]"}, "no element 4; choose a position from 1 to 3"),
+            ({"prediction": "label[0]"}, "no element 0"),
+            ({"score": "probabilities[1]", "prediction": "label[2]"}, "chooses target 2, but `score` chooses target 1"),
+        ]:
+            self.assert_refused(message, "choice", self.tags[:, 0], **settings)
+        self.assert_report_fails("several values.*`score`", "choice", self.tags, score="probabilities[1]")
+        for target, truth in enumerate(self.tags.T):
+            found = measure("choice", self.labels(truth), score=f"probabilities[{target + 1}]")
+            self.assert_values(found, auc=metrics.roc_auc_score(truth, linear.predict_proba(self.rows)[:, target]))
+
+    def test_status_asks_for_a_target_if_the_version_is_newer_than_the_settings(self):
+        serve("grown", ["id"])
+        declare("grown", self.labels(self.tags[:, 0]))
+        outputs = [("x", "label", "INT64", [-1, 3]), ("y", "probabilities", "FP64", [-1, 3])]
+        (folder / "grown.onnx").write_bytes(onnx_file.identity(outputs))
+        node.run("model", "push", "grown", folder / "grown.onnx", "--label", "v2")
+        node.wait_until_ready("grown", "v2")
+        node.run("route", "set", "grown", "v2=100", "--force")
+        eventually(
+            "status names the setting",
+            lambda: "`score: probabilities[N]`" in " ".join(node.attempt("status").stdout.split()),
+            LIMIT_SECONDS,
+        )
+
+    def test_a_target_may_have_more_than_two_classes(self):
+        grades = np.digitize(self.amounts[:, :2], [-0.5, 0.5])
+        forest = RandomForestClassifier(5, max_depth=3, random_state=0).fit(self.rows, grades)
+        self.serve_rows("levels", self.saved(forest), self.rows)
+        self.assert_values(
+            measure("levels", self.labels(grades[:, 1]), score="probabilities[2]"),
+            accuracy=metrics.accuracy_score(grades[:, 1], forest.predict(self.rows)[:, 1]),
+            auc=metrics.roc_auc_score(grades[:, 1], forest.predict_proba(self.rows)[1], multi_class="ovr"),
+        )
+
+    def test_targets_with_different_numbers_of_classes_have_their_own_outputs(self):
+        both = np.column_stack([self.tags[:, 0], np.digitize(self.amounts[:, 1], [-0.5, 0.5])])
+        forest = RandomForestClassifier(5, max_depth=3, random_state=0).fit(self.rows, both)
+        self.serve_rows("ragged", self.saved(forest), self.rows)
+        advice = r"`score: probabilities_1` with `prediction: label\[2\]`"
+        for settings in ({}, {"score": "probabilities_0"}):
+            self.assert_refused(advice, "ragged", both[:, 1], prediction="label[2]", **settings)
+        first, second = forest.predict_proba(self.rows)
+        for target, scores in enumerate([first[:, 1], second]):
+            settings = {"score": f"probabilities_{target}", "prediction": f"label[{target + 1}]"}
+            self.assert_values(
+                measure("ragged", self.labels(both[:, target]), **settings),
+                auc=metrics.roc_auc_score(both[:, target], scores, multi_class="ovr"),
+            )
+
+    def test_a_matrix_of_classes_needs_no_score_and_capture_is_blamed_only_if_it_drops(self):
+        matrix = onnx_file.identity([("tags", "label", "INT64", [-1, 3])])
+        for model, capture, message in [
+            ("matrix", {}, r"`prediction: label\[N\]`"),
+            ("dropped", {"drop": ["label"]}, "remove .?label.? from `capture.drop`"),
+        ]:
+            serve(model, ["id"], matrix, **capture)
+            predict(model, pd.DataFrame({"id": range(300), "tags": self.tags.tolist()}))
+            decision = node.query(f"SELECT decision FROM {model} LIMIT 1")[0]["decision"]
+            node.ask("POST", "/v1/feedback", json.dumps({"decision": decision, "row": 0, "value": 1}).encode())
+            self.assertRegex(" ".join(node.attempt("quality", model).stderr.split()), message)
+        truth = (self.rows[:, 1] > 0).astype(int)
+        found = measure("matrix", self.labels(truth), prediction="label[2]")
+        self.assert_values(found, accuracy=metrics.accuracy_score(truth, self.tags[:, 1]))
+
+    def test_columns_are_quantities_if_the_labels_are(self):
+        linear = LinearRegression().fit(self.rows, 100 * self.amounts)
+        self.serve_rows("quantiles", self.saved(linear), self.rows)
+        truth, predicted = 100 * self.amounts[:, 1], linear.predict(self.rows)[:, 1]
+        self.assertRegex(declare("quantiles", self.labels(truth)), r"(?s)`classes`.*`score: output\[N\]`")
+        for labels in (truth, truth.round()):
+            self.assert_report_fails(r"name one with `score: output\[N\]`", "quantiles", labels)
+        self.assert_refused(r"has 3 columns.*`score: output\[N\]`", "quantiles", truth, task="regression")
+
+        manual = (ROOT / "docs/reference/quality-and-drift.md").read_text()
+        pinball, coverage = re.findall(r"(?m)^\| (?:Pinball loss|Coverage).*`(.*)` \|$", manual)
+        custom = {"pinball": {"sql": pinball, "better": "lower"}, "covered": {"sql": coverage, "better": "higher"}}
+        self.assert_values(
+            measure("quantiles", self.labels(truth), score="output[2]", customMetrics=custom),
+            mae=metrics.mean_absolute_error(truth, predicted),
+            pinball=metrics.mean_pinball_loss(truth, predicted, alpha=0.9),
+            covered=(truth <= predicted).mean(),
+        )
+
+    def test_logits_and_probabilities_without_names_stay_classes(self):
+        logits = self.random.normal(size=(300, 3))
+        truth = (logits + self.random.normal(size=(300, 3))).argmax(axis=1)
+        for model, scores in [("logits", logits), ("softprob", special.softmax(logits, axis=1))]:
+            serve(model, ["id"], onnx_file.identity([("x", "output", "FP64", [-1, 3])]))
+            predict(model, pd.DataFrame({"id": range(300), "x": scores.tolist()}))
+            self.assert_values(measure(model, self.labels(truth)), accuracy=(logits.argmax(axis=1) == truth).mean())
 
 
 class Evidence(Case):

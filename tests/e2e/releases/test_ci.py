@@ -7,14 +7,19 @@ import tempfile
 import unittest
 from pathlib import Path
 
+import joblib
 import numpy as np
 import pandas as pd
+import pytest
 import yaml
 from skl2onnx import to_onnx
 from sklearn import metrics
+from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import LinearRegression, LogisticRegression
+from sklearn.multiclass import OneVsRestClassifier
 
 import onnx_file
+import warm_python
 from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, MODELS, ROOT, Node
 from recorded_server import RecordedServer, recorded
 
@@ -196,6 +201,49 @@ class EqualToScikitLearn(unittest.TestCase):
             for flags in [], ["--score", "probabilities"]:
                 with self.subTest(classes=classes, flags=flags):
                     self.assert_metrics(model, labels, minimums, maximums, *positive, *flags)
+
+    def check_saved(self, fitted, labels, *flags):
+        joblib.dump(fitted, folder / "fitted.joblib")
+        pd.DataFrame(self.FEATURES, columns=["x1", "x2"]).assign(label=labels).to_csv(folder / "fitted.csv", index=False)
+        return ci("fitted.joblib", "--labels", "fitted.csv", "--min", "auc=0", "--min", "recall=0", *flags, STARLING_PYTHON_ENV="PYTHONPATH")
+
+    @pytest.mark.long
+    def test_one_target_of_a_multilabel_model(self):
+        self.enterContext(warm_python.as_default("pandas", "sklearn.ensemble"))
+        tags = np.column_stack([self.AMOUNTS > 0, self.AMOUNTS < -0.5, self.AMOUNTS > 1]).astype(int)
+        forest = RandomForestClassifier(5, max_depth=3, random_state=0).fit(self.FEATURES, tags)
+        linear = OneVsRestClassifier(LogisticRegression()).fit(self.FEATURES, tags)
+        for fitted, target, scores in [
+            (forest, 1, forest.predict_proba(self.FEATURES)[1][:, 1]),
+            (linear, 2, linear.predict_proba(self.FEATURES)[:, 2]),
+        ]:
+            truth = tags[:, target]
+            code, checks, report = self.check_saved(fitted, truth, "--score", f"probabilities[{target + 1}]")
+            self.assertEqual(code, 0, report)
+            self.assertAlmostEqual(checks["auc"]["value"], metrics.roc_auc_score(truth, scores))
+            self.assertAlmostEqual(checks["recall"]["value"], metrics.recall_score(truth, fitted.predict(self.FEATURES)[:, target]))
+        for flags in [], ["--score", "probabilities[4]"]:
+            code, _, report = self.check_saved(linear, truth, *flags)
+            self.assertNotEqual(code, 0)
+            self.assertIn("--score 'probabilities[N]', from 1 to 3", " ".join(report["stderr"].split()))
+
+    @pytest.mark.long
+    def test_an_anomaly_detector(self):
+        self.enterContext(warm_python.as_default("pandas", "sklearn.ensemble"))
+        forest = IsolationForest(n_estimators=10, contamination=0.2, random_state=0).fit(self.FEATURES)
+        truth = (abs(self.AMOUNTS) > 2).astype(int)
+        recall = metrics.recall_score(truth, forest.predict(self.FEATURES) == -1)
+        _, checks, _ = self.check_saved(forest, truth)
+        self.assertAlmostEqual(checks["recall"]["value"], recall)
+
+        advice = checks["auc"]["says"].partition(" with ")[2].split()
+        code, checks, report = self.check_saved(forest, 1 - 2 * truth, *advice)
+        self.assertEqual(code, 0, report)
+        self.assertAlmostEqual(checks["recall"]["value"], recall)
+        self.assertAlmostEqual(checks["auc"]["value"], metrics.roc_auc_score(truth, -forest.decision_function(self.FEATURES)))
+
+        _, checks, _ = self.check_saved(LinearSVC().fit(self.FEATURES, np.where(self.AMOUNTS > 0, 1, -1)), truth)
+        self.assertIn("predicts -1 and 1, but a label is 0", checks["recall"]["says"])
 
     def test_a_regression_model(self):
         fitted = LinearRegression().fit(self.FEATURES, self.AMOUNTS)

@@ -13,6 +13,7 @@ use starling_resources::suggestions::did_you_mean;
 use starling_serving::request_schema::RequestSchema;
 
 use super::custom::NOT_FOR_RANKERS;
+use super::elements::Elements;
 use super::meaning::OutputSemantics;
 use super::{LabelSource, Quality, document_of};
 use crate::alerts::AlertCondition;
@@ -120,7 +121,35 @@ impl Quality {
         let logs_key =
             document_of::<Capture>(state, model.name.as_str()).is_some_and(|capture| capture.key.is_some());
         // A model may have no versions yet, or versions that do not declare their outputs.
-        if outputs.is_empty() { Ok(()) } else { self.check_among(&fields, &outputs, logs_key) }
+        if outputs.is_empty() {
+            return Ok(());
+        }
+        self.check_among(&fields, &outputs, logs_key)?;
+        self.check_live_elements(state, model)
+    }
+
+    /// Like [`Self::check_elements`] for the live version, unless the model is measured as a ranker.
+    pub(super) fn check_live_elements(&self, state: &State, model: &Model) -> Result<(), FieldError> {
+        match state.stable_version(model) {
+            Some(stable) if self.ranking(state, model.name.as_str()).is_none() => {
+                self.check_elements(&stable)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails unless the settings choose one number and one class in each row of the version.
+    pub(super) fn check_elements(&self, version: &Version) -> Result<(), FieldError> {
+        let outputs = &version.signature.outputs;
+        let semantics = OutputSemantics::new(self, outputs, version.classes.as_deref().unwrap_or_default());
+        Elements::new(self, outputs, semantics.score()).check()
+    }
+
+    /// The outputs of a version that `capture.drop` keeps out of the inference log.
+    pub fn dropped_outputs(state: &State, model: &Model, version: &Version) -> Vec<String> {
+        let Some(capture) = document_of::<Capture>(state, model.name.as_str()) else { return Vec::new() };
+        let outputs = version.signature.outputs.iter().map(|spec| spec.name.clone());
+        outputs.filter(|name| names::is_match(&capture.drop, name)).collect()
     }
 
     /// Fails if the version names two classes, and neither is the positive one.
@@ -199,7 +228,7 @@ impl Quality {
     }
 }
 
-fn invalid(field: &str, problem: impl Into<String>) -> FieldError {
+pub(super) fn invalid(field: &str, problem: impl Into<String>) -> FieldError {
     FieldError::new(format!("quality.{field}"), problem)
 }
 

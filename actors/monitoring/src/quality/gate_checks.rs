@@ -54,6 +54,10 @@ impl Quality {
                 continue;
             }
             // Both versions must have outputs that suit the metric, and those must be logged.
+            for version in [stable, candidate] {
+                self.check_elements(version)
+                    .map_err(|error| format!("version {}: {error}", version.label))?;
+            }
             if Metric::named(metric.name()).is_none_or(Metric::needs_positive) {
                 self.require_positive(stable)
                     .and_then(|()| self.require_positive(candidate))

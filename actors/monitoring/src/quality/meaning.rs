@@ -10,6 +10,7 @@ use starling_engine::outputs::output_ref::{Element, OutputRef, listed};
 use starling_engine::outputs::score::{Purpose, ScoreError, choose_score, is_label, is_probability};
 use starling_statistics::quality::class_names::{implied_positive, no_positive};
 
+use super::elements::Elements;
 use super::{Quality, QualityTask};
 use crate::explanations::ClassLabel;
 
@@ -21,6 +22,10 @@ pub struct OutputSemantics {
     classes: Vec<String>,
     positive: Option<String>,
     pub(super) is_classifier: bool,
+    /// If the version has several targets: the chosen one from 1, and their number.
+    targets: Option<(Option<i64>, usize)>,
+    /// Only the labels will show whether the columns of the score are classes or quantities.
+    may_be_quantities: bool,
 }
 
 impl OutputSemantics {
@@ -46,7 +51,12 @@ impl OutputSemantics {
         let score_path = if let [only] = &scores[..] { only.as_str() } else { "" };
         let OutputRef { output, element } =
             OutputRef::parse(score_path, |name| outputs.iter().any(|it| it.name == name));
-        let version_classes = if quality.classes.is_empty() && !is_regression {
+
+        // With several targets, the element and the version's class names identify a target, and not a class.
+        let elements = Elements::new(quality, outputs, Some(score_path));
+        let targets = elements.target_count().map(|count| (elements.target(), count));
+        let element = if targets.is_some() { None } else { element };
+        let version_classes = if quality.classes.is_empty() && !is_regression && targets.is_none() {
             known.iter().find(|it| it.output.eq_ignore_ascii_case(output))
         } else {
             None
@@ -77,11 +87,13 @@ impl OutputSemantics {
         };
         let positive = positive.or(implied);
 
-        let has_classes = has_class_columns
+        let has_classes = targets.is_some()
             || outputs.iter().any(|output| is_label(&output.name) || is_probability(&output.name));
-        let is_classifier = !is_regression
-            && (quality.task.is_some() || has_classes || !classes.is_empty() || positive.is_some());
-        Self { scores, classes, positive, is_classifier }
+        let is_known_classifier =
+            quality.task.is_some() || has_classes || !classes.is_empty() || positive.is_some();
+        let is_classifier = !is_regression && (is_known_classifier || has_class_columns);
+        let may_be_quantities = has_class_columns && !is_known_classifier && !elements.has_class_output();
+        Self { scores, classes, positive, is_classifier, targets, may_be_quantities }
     }
 
     /// The reason why some metrics are unknown, if the version names two classes and neither is the positive one.
@@ -102,7 +114,13 @@ impl OutputSemantics {
             [only] => format!("score {only}"),
             several => format!("the score is not known; set `score` to one of {}", listed(several)),
         }];
+        parts.extend(self.targets.map(|(target, count)| match target {
+            Some(target) => format!("target {target} of {count}"),
+            None => format!("{count} targets; choose one with `score` or `prediction`"),
+        }));
         match (&self.classes[..], &self.positive) {
+            // The predicted classes of a target show which class each of its scores belongs to.
+            ([], None) if self.targets.is_some() => {}
             ([], None) if self.is_classifier => parts.push(
                 "the model does not name its classes; unless they are 0, 1 and so on, list them in `classes`"
                     .to_owned(),
@@ -114,6 +132,11 @@ impl OutputSemantics {
             self.positive.as_ref().map(|positive| format!("positive class {}", positive.escape_debug())),
         );
         parts.extend(self.no_positive());
+        if let Some(score) = self.score()
+            && self.may_be_quantities
+        {
+            parts.push(format!("if the columns are quantities, choose one with `score: {score}[N]`"));
+        }
         parts.join("; ")
     }
 }

@@ -63,6 +63,8 @@ pub struct KnownVersion {
     pub label: String,
     pub outputs: Vec<TensorSpec>,
     pub classes: Arc<[OutputClasses]>,
+    /// See [`Quality::dropped_outputs`].
+    pub dropped_outputs: Vec<String>,
     /// See [`starling_domain::models::InputForms::times`].
     pub time_inputs: BTreeMap<String, Option<String>>,
 }
@@ -90,6 +92,7 @@ fn add_versions(query: &mut QualityQuery, quality: &Quality, versions: &[KnownVe
     query.version_scores = meanings.filter_map(|meaning| meaning.score().map(str::to_owned)).collect();
     query.version_classes =
         versions.iter().map(|version| (version.label.clone(), version.score_classes())).collect();
+    query.dropped_outputs = versions.iter().flat_map(|version| version.dropped_outputs.clone()).collect();
     let newest = BTreeMap::from_iter(versions.iter().flat_map(|version| version.time_inputs.clone()));
     query.input_zones = newest.into_iter().filter_map(|(name, zone)| Some((name, zone?))).collect();
     let Some(score) = query.score.clone() else { return };

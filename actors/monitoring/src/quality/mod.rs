@@ -10,6 +10,7 @@
 
 mod checks;
 pub mod custom;
+mod elements;
 pub mod gate_checks;
 pub mod meaning;
 pub mod measure;
@@ -53,7 +54,8 @@ pub struct Quality {
     /// By default it is found by its name and type.
     #[serde(default)]
     pub score: Option<String>,
-    /// The output with the predicted class. By default it is found by its name and type.
+    /// The output with the predicted class, or one element of it such as `label[2]`. By default it is found by its
+    /// name and type.
     #[serde(default)]
     pub prediction: Option<String>,
     /// By default the task follows from the outputs and the labels.

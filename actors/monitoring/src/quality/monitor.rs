@@ -294,12 +294,20 @@ fn failing(cluster: &ClusterView<'_>) -> Vec<Reading> {
         .collect();
     let reading = |quality: &Arc<Resource>| {
         let model = cluster.state.models.get(quality.key.name.as_str())?;
-        let failure =
-            failures.get(&model.id).copied().or_else(|| lacking_positive(cluster, quality, model))?;
+        let failure = invalid_elements(cluster, quality, model).or_else(|| {
+            let failure = failures.get(&model.id).copied();
+            failure.or_else(|| lacking_positive(cluster, quality, model)).map(str::to_owned)
+        })?;
         let reason = format!("its quality cannot be measured: {failure}");
         Some(Reading::fact(ObjectRef::model(model.name.as_str()), reason))
     };
     all_of::<Quality>(cluster.state).filter_map(reading).collect()
+}
+
+/// The reason why `apply` would now refuse the settings, which may be older than the live version.
+fn invalid_elements(cluster: &ClusterView<'_>, quality: &Arc<Resource>, model: &Model) -> Option<String> {
+    let checked = spec_of::<Quality>(quality)?.check_live_elements(cluster.state, model);
+    checked.err().map(|error| error.to_string())
 }
 
 fn lacking_positive<'a>(

@@ -4,3 +4,4 @@ pub mod output_classes;
 pub mod output_map;
 pub mod output_ref;
 pub mod score;
+pub mod targets;

@@ -32,6 +32,10 @@ impl ScoreRange {
         self.has_other_sums |= values.len() > 1 && (values.iter().sum::<f64>() - 1.0).abs() > SUM_TOLERANCE;
     }
 
+    pub(super) fn add_up_to_one(&self) -> bool {
+        !self.has_other_sums
+    }
+
     pub(super) fn are_probabilities(&self) -> bool {
         let is_within = self.range.is_some_and(|(low, high)| low >= -ROUNDING && high <= 1.0 + SUM_TOLERANCE);
         is_within && !self.has_other_sums && !self.is_named_logit()

@@ -17,7 +17,12 @@ async fn measured(
     classes: &[&str],
 ) -> ScoreCollector {
     let choice = score.as_ref().map(|(_, column)| (usize::from(class.is_some()), *column));
-    let outputs = MeasuredOutputs { class: class.is_some().then_some(0), score: choice, number: choice };
+    let outputs = MeasuredOutputs {
+        class: class.is_some().then_some(0),
+        score: choice,
+        number: choice,
+        ..MeasuredOutputs::default()
+    };
     let named = [("label", class), ("score", score.map(|(score, _)| score))];
     let named: Vec<(&str, ArrayRef)> =
         named.into_iter().filter_map(|(name, column)| Some((name, column?))).collect();

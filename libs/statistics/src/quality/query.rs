@@ -33,8 +33,11 @@ pub struct QualityQuery {
     pub score_class: Option<String>,
     /// Without `score`: the outputs in which the known versions have their scores.
     pub version_scores: BTreeSet<String>,
-    /// The output with the predicted class. By default it is found by its name and type.
+    /// The output with the predicted class, or one element of it. By default it is found by its name and type.
     pub prediction: Option<String>,
+    /// The outputs of the model that `capture.drop` keeps out of the inference log.
+    #[serde(default)]
+    pub dropped_outputs: BTreeSet<String>,
     /// By default the task follows from the outputs and the labels. Both kinds of classification mean the same
     /// here: the number of classes decides between them.
     pub task: Option<Task>,

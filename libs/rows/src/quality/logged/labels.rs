@@ -111,6 +111,9 @@ fn used_column(
         Some(column) if !column.data_type().is_nested() => {
             return Ok(UsedColumn::new(column.name(), is_text));
         }
+        Some(_) if setting == "labels.column" => format!(
+            "the column '{name}' has several values in each row; select one target with `labels.query`, and choose the same one with `score`, as in probabilities[2]"
+        ),
         Some(_) => format!("the column '{name}' has several values in each row"),
         None => format!("the label table has no column '{name}'; it has {}", listed(names())),
     };

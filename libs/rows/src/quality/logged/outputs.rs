@@ -1,5 +1,7 @@
 //! Chooses the outputs that hold a model's score and predicted class, and keeps their values for labelled rows.
 
+use std::ops::Range;
+
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, Float64Array};
 use datafusion::arrow::buffer::OffsetBuffer;
 use datafusion::arrow::compute::cast;
@@ -12,6 +14,7 @@ use crate::RowsError;
 use crate::inference_log::scan::LogField;
 use crate::mapping::plan::{listed, similar_names};
 use crate::quality::single_score::ScoresByClass;
+use crate::quality::targets;
 
 /// The names of the outputs that may hold the score and the class, the most likely first. Versions may have
 /// different outputs, so the first that has a value in a row counts.
@@ -19,6 +22,10 @@ use crate::quality::single_score::ScoresByClass;
 pub(super) struct ChosenOutputs {
     scores: Vec<String>,
     classes: Vec<String>,
+    /// The number of guessed `classes` that have one value in each row. They precede those that are lists.
+    single_classes: usize,
+    /// The element of the class output that the query names, from 0.
+    class_element: Option<usize>,
     /// It is unknown which of the first two `scores` is right.
     is_score_guessed: bool,
     /// The column of the score that the query names, from 0.
@@ -34,39 +41,69 @@ impl ChosenOutputs {
     ) -> Result<Self, RowsError> {
         let mut chosen = Self::default();
         if let Some(score) = &query.score {
-            let numeric = names_where(outputs, |_, data_type| element(data_type).is_numeric());
-            // Brackets select a column, unless they are part of an output's own name.
-            let (name, number) =
-                if numeric.contains(score) { (None, None) } else { split_subscript(score).unzip() };
-            if number == Some(0) {
-                return Err(RowsError::Refused(format!(
-                    "score: '{score}' does not exist; columns are counted from 1"
-                )));
-            }
-            chosen.scores = find_output("score", name.unwrap_or(score), numeric, "numbers")?;
-            chosen.column = number.map(|number| number - 1);
+            let numeric = names_where(outputs, |_, data_type| element(element(data_type)).is_numeric());
+            (chosen.scores, chosen.column) = find_output("score", score, numeric, "numbers")?;
         } else {
             chosen.guess_scores(outputs, query, names);
         }
 
         if let Some(prediction) = &query.prediction {
-            let single = names_where(outputs, |_, data_type| !data_type.is_nested());
-            chosen.classes = find_output("prediction", prediction, single, "one value in each row")?;
+            let flat = names_where(outputs, |_, data_type| !element(data_type).is_nested());
+            (chosen.classes, chosen.class_element) = find_output("prediction", prediction, flat, "classes")?;
         } else if query.task != Some(Task::Regression) {
-            chosen.classes = names_where(outputs, |name, data_type| {
-                let is_class = (names.is_label)(name) || !data_type.is_floating();
-                is_class && !data_type.is_nested() && !chosen.scores.iter().any(|score| score == name)
-            });
-            chosen.classes.sort_by_key(|name| !(names.is_label)(name));
+            chosen.guess_classes(outputs, query, names);
         }
 
+        let is_list =
+            |name: &String| outputs.iter().all(|(it, data_type)| it != name || data_type.is_nested());
+        if let Some(first) = chosen.classes.first()
+            && chosen.classes.iter().all(is_list)
+        {
+            let needs_element = chosen.scores.is_empty() || query.prediction.is_some();
+            if needs_element && chosen.class_element.or(chosen.column).is_none() {
+                return Err(RowsError::Refused(format!(
+                    "'{first}' has several classes in each row; choose one with `prediction: {first}[N]`, counted from 1"
+                )));
+            }
+        }
         if chosen.scores.is_empty() && chosen.classes.is_empty() {
-            let reason =
-                "the logged predictions have no output with a score or a class; `capture` may drop it";
-            return Err(RowsError::Refused(reason.to_owned()));
+            let dropped = listed(query.dropped_outputs.iter().map(String::as_str));
+            let cause = if query.dropped_outputs.is_empty() {
+                String::new()
+            } else {
+                format!("; remove {dropped} from `capture.drop`")
+            };
+            return Err(RowsError::Refused(format!(
+                "the logged predictions have no output with a score or a class{cause}"
+            )));
         }
 
+        // The scores of several targets may be a list of lists, which needs a list of classes next to it.
+        if query.score.is_none() && chosen.classes.len() > chosen.single_classes {
+            let is_nested_score = |name: &str, data_type: &DataType| {
+                let is_chosen = chosen.scores.iter().any(|score| score == name);
+                !is_chosen && element(data_type).is_nested() && element(element(data_type)).is_floating()
+            };
+            let mut nested = names_where(outputs, is_nested_score);
+            nested.sort_by_key(|name| (names.score_rank)(name, true));
+            chosen.scores.extend(nested);
+        }
         Ok(chosen)
+    }
+
+    fn guess_classes(&mut self, outputs: &[(&str, &DataType)], query: &QualityQuery, names: OutputNames) {
+        let is_class = |name: &str, data_type: &DataType| {
+            let has_class_values = (names.is_label)(name) || !data_type.is_floating();
+            has_class_values && !data_type.is_nested() && !self.scores.iter().any(|score| score == name)
+        };
+        let singles = names_where(outputs, is_class);
+        // A ranker's score is never that of a target.
+        let mut classes = names_where(outputs, |name, data_type| {
+            is_class(name, if query.ranking.is_some() { data_type } else { element(data_type) })
+        });
+        classes.sort_by_key(|name| (!singles.contains(name), !(names.is_label)(name)));
+        self.classes = classes;
+        self.single_classes = singles.len();
     }
 
     fn guess_scores(&mut self, outputs: &[(&str, &DataType)], query: &QualityQuery, names: OutputNames) {
@@ -101,9 +138,11 @@ impl ChosenOutputs {
             ));
         }
         let is_guessed = |first: &&String| {
-            query.prediction.is_none() && !(names.is_label)(first) && self.names().count() > 1
+            query.prediction.is_none()
+                && !(names.is_label)(first)
+                && self.scores.len() + self.single_classes > 1
         };
-        if let Some(first) = self.classes.first().filter(is_guessed) {
+        if let Some(first) = self.classes[..self.single_classes].first().filter(is_guessed) {
             notes.push(format!(
                 "The output '{first}' is taken to be the predicted class; `prediction` sets this."
             ));
@@ -123,21 +162,59 @@ impl ChosenOutputs {
     /// `outputs` has the arrays of each output, one for each of its types.
     pub(super) fn batch(&self, outputs: &[Vec<ArrayRef>]) -> Result<OutputBatch<'_>, RowsError> {
         let (score_arrays, class_arrays) = outputs.split_at(self.scores.len());
+        // Two different positions choose no target.
+        let target = match (self.column, self.class_element) {
+            (Some(column), Some(element)) if column != element => None,
+            (column, element) => column.or(element),
+        };
+
         let mut scores = Vec::new();
         for (name, types) in self.scores.iter().zip(score_arrays) {
             for rows in types.iter().filter(|rows| rows.null_count() < rows.len()) {
-                let lists = rows.as_list_opt::<i32>();
-                let values = lists.map_or(rows, |lists| lists.values());
+                let (offsets, elements) = split_lists(rows);
+                let (inner_offsets, values) = split_lists(elements);
                 if values.data_type().is_numeric() {
-                    let values = cast(values, &DataType::Float64)?.as_primitive::<Float64Type>().clone();
-                    let offsets = lists.map(|lists| lists.offsets().clone());
-                    scores.push(ScoreColumn { name, rows: ArrayRef::clone(rows), offsets, values });
+                    scores.push(ScoreColumn {
+                        name,
+                        target_names: [target, None].map(|target| targets::score_name(name, target)),
+                        rows: ArrayRef::clone(rows),
+                        offsets,
+                        inner_offsets,
+                        values: cast(values, &DataType::Float64)?.as_primitive::<Float64Type>().clone(),
+                    });
                 }
             }
         }
-        let classes = class_arrays.iter().flatten().filter(|classes| !classes.data_type().is_nested());
-        Ok(OutputBatch { scores, classes: classes.map(Codes::new).collect::<Result<_, _>>()? })
+
+        let class_arrays = Vec::from_iter(class_arrays.iter().flatten().cloned());
+        let mut batch = OutputBatch { scores, target, class_arrays, classes: Vec::new() };
+        let mut classes = Vec::new();
+        for array in &batch.class_arrays {
+            let values = match (array.as_list_opt::<i32>(), self.class_element, target) {
+                (None, ..) => ArrayRef::clone(array),
+                (Some(lists), Some(element), _) => targets::elements(lists, element, |_| true)?,
+                (Some(lists), None, Some(target)) => {
+                    targets::elements(lists, target, |row| batch.has_targets(row))?
+                }
+                (Some(_), None, None) => continue,
+            };
+            if !values.data_type().is_nested() {
+                classes.push(Codes::new(&values)?);
+            }
+        }
+        batch.classes = classes;
+        Ok(batch)
     }
+}
+
+/// The offsets and the elements of lists, or else the array itself.
+fn split_lists(array: &ArrayRef) -> (Option<OffsetBuffer<i32>>, &ArrayRef) {
+    array.as_list_opt::<i32>().map_or((None, array), |lists| (Some(lists.offsets().clone()), lists.values()))
+}
+
+/// The range of the elements of the list at `index`. Without offsets, each index has one element.
+fn list_range(offsets: Option<&OffsetBuffer<i32>>, index: usize) -> Range<usize> {
+    offsets.map_or(index..index + 1, |offsets| offsets[index] as usize..offsets[index + 1] as usize)
 }
 
 fn names_where(outputs: &[(&str, &DataType)], predicate: impl Fn(&str, &DataType) -> bool) -> Vec<String> {
@@ -150,15 +227,26 @@ fn names_where(outputs: &[(&str, &DataType)], predicate: impl Fn(&str, &DataType
     found
 }
 
+/// Returns the output that `wanted` names, and the position of its element from 0.
 fn find_output(
     setting: &str,
     wanted: &str,
     fitting: Vec<String>,
     kind: &str,
-) -> Result<Vec<String>, RowsError> {
+) -> Result<(Vec<String>, Option<usize>), RowsError> {
+    // Brackets select an element, unless they are part of an output's own name.
+    let is_output = fitting.iter().any(|name| name == wanted);
+    let (name, number) = if is_output { (None, None) } else { split_subscript(wanted).unzip() };
+    if number == Some(0) {
+        return Err(RowsError::Refused(format!(
+            "{setting}: '{wanted}' does not exist; columns are counted from 1"
+        )));
+    }
+
+    let wanted = name.unwrap_or(wanted);
     let known = || fitting.iter().map(String::as_str);
     let found = similar_names(wanted.strip_prefix("outputs.").unwrap_or(wanted), known());
-    found.map(|index| vec![fitting[index].clone()]).ok_or_else(|| {
+    found.map(|index| (vec![fitting[index].clone()], number.map(|number| number - 1))).ok_or_else(|| {
         let known = if fitting.is_empty() { "none".to_owned() } else { listed(known()) };
         RowsError::Refused(format!(
             "{setting}: '{wanted}' is not an output with {kind}; the model has {known}"
@@ -181,25 +269,56 @@ fn element(data_type: &DataType) -> &DataType {
 
 struct ScoreColumn<'a> {
     name: &'a str,
+    /// The name in a row with several targets, if the chosen target exists and if it does not.
+    target_names: [String; 2],
     rows: ArrayRef,
     /// `None` if each row has one value.
     offsets: Option<OffsetBuffer<i32>>,
+    /// Set if each element of a row is a list.
+    inner_offsets: Option<OffsetBuffer<i32>>,
     values: Float64Array,
 }
 
 pub(super) struct OutputBatch<'a> {
     scores: Vec<ScoreColumn<'a>>,
+    /// The element that is measured in a row with several targets.
+    target: Option<usize>,
+    /// The class outputs as they are logged.
+    class_arrays: Vec<ArrayRef>,
     pub classes: Vec<Codes>,
 }
 
 impl OutputBatch<'_> {
+    fn score_column(&self, row: usize) -> Option<&ScoreColumn<'_>> {
+        self.scores.iter().find(|column| column.rows.is_valid(row))
+    }
+
+    /// Whether the row has several targets. A row without a score has them if its class is a list.
+    fn has_targets(&self, row: usize) -> bool {
+        let classes = self.class_arrays.iter().find(|classes| classes.is_valid(row));
+        let Some(lists) = classes.and_then(|classes| classes.as_list_opt::<i32>()) else { return false };
+        let count = lists.value_length(row) as usize;
+        let has_as_many = |column: &ScoreColumn<'_>| {
+            list_range(column.offsets.as_ref(), row).len() == count && !targets::is_of_one_target(column.name)
+        };
+        count > 1 && self.score_column(row).is_none_or(has_as_many)
+    }
+
     /// The name of the output and its values; both are empty if the row has no score.
     pub(super) fn score(&self, row: usize) -> (&str, &[f64]) {
-        let Some(column) = self.scores.iter().find(|column| column.rows.is_valid(row)) else {
-            return ("", &[]);
-        };
-        let range = column.offsets.as_ref().map_or(row..row + 1, |at| at[row] as usize..at[row + 1] as usize);
-        (column.name, &column.values.values()[range])
+        let Some(column) = self.score_column(row) else { return ("", &[]) };
+        let elements = list_range(column.offsets.as_ref(), row);
+        let is_nested = column.inner_offsets.is_some();
+        match (self.has_targets(row), is_nested) {
+            (false, false) => return (column.name, &column.values.values()[elements]),
+            (false, true) if self.target.is_none() || elements.is_empty() => return ("", &[]),
+            _ => {}
+        }
+
+        // Without a chosen target, the first one carries the name by which the reading refuses the version.
+        let target = self.target.filter(|target| *target < elements.len());
+        let range = list_range(column.inner_offsets.as_ref(), elements.start + target.unwrap_or(0));
+        (&column.target_names[usize::from(target.is_none())], &column.values.values()[range])
     }
 }
 

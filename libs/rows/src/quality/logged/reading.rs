@@ -18,10 +18,12 @@ use super::outputs::Predictions;
 use super::own_classes::OwnClasses;
 use crate::quality::score_range::{ScoreRange, largest, reaches};
 use crate::quality::single_score::contradiction;
-use crate::quality::{EQUAL_NUMBERS, have_equal_numbers, plain};
+use crate::quality::{EQUAL_NUMBERS, have_equal_numbers, plain, targets};
 
 /// Maximum number of classes that a message names.
 const NAMED_MAX: usize = 5;
+/// Up to this many different integers may be classes, even if a score has fewer columns.
+const NUMBERED_CLASSES_MAX: usize = 20;
 
 /// Everything about the query and the labels that is the same for all versions.
 pub(super) struct QueryReader<'a> {
@@ -39,8 +41,8 @@ pub(super) struct QueryReader<'a> {
     labels: Option<Vec<String>>,
     /// For each value, its index in `labels`.
     label_of_value: Vec<u16>,
-    /// The labels look like a quantity: they have fractions, or more than two different numbers.
-    are_quantities: bool,
+    /// The number of different labels that are numbers; `usize::MAX` if one has a fraction.
+    different_numbers: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -152,7 +154,8 @@ impl<'a> QueryReader<'a> {
         }
 
         let numbers = || counts.keys().filter_map(|label| label.parse::<f64>().ok());
-        let are_quantities = numbers().count() > 2 || numbers().any(|number| number.fract() != 0.0);
+        let has_fractions = numbers().any(|number| number.fract() != 0.0);
+        let different_numbers = if has_fractions { usize::MAX } else { numbers().count() };
         let mut labels: Vec<String> = sorted(counts.keys());
         labels.sort_by_key(|label| std::cmp::Reverse(counts[label]));
 
@@ -175,8 +178,23 @@ impl<'a> QueryReader<'a> {
             written_classes,
             labels,
             label_of_value,
-            are_quantities,
+            different_numbers,
         }
+    }
+
+    /// The column of the score that the query names, unless that position has already chosen a target.
+    fn column(&self, predictions: &Predictions) -> Option<usize> {
+        self.column.filter(|column| !targets::is_score_of(&predictions.score_name, Some(*column)))
+    }
+
+    /// Whether the columns of a score that nothing else describes are classes, and not quantities such as quantiles.
+    fn are_columns_classes(&self, predictions: &Predictions) -> bool {
+        if self.different_numbers <= NUMBERED_CLASSES_MAX.max(predictions.width) {
+            return true;
+        }
+        let mut range = ScoreRange::default();
+        predictions.finite().for_each(|(scores, _)| range.add(scores));
+        range.add_up_to_one()
     }
 
     pub(super) fn score_interpretation(
@@ -218,7 +236,13 @@ impl<'a> QueryReader<'a> {
         let query = self.query;
         let name = &predictions.score_name;
         let width = predictions.width;
-        if let Some(column) = self.column.filter(|column| *column >= width) {
+        if targets::is_score_of(name, None) {
+            return Err(format!(
+                "the version predicts several targets; choose one with `score: {name}`, counted from 1"
+            ));
+        }
+        let column = self.column(predictions);
+        if let Some(column) = column.filter(|column| *column >= width) {
             return Err(format!("score: there are {width} values in each row, and no column {}", column + 1));
         }
 
@@ -238,19 +262,19 @@ impl<'a> QueryReader<'a> {
             || own.as_ref().is_some_and(|own| own.picked.is_some())
             || query.threshold.is_some()
             || !query.classes.is_empty()
-            || (width > 1 && self.column.is_none())
-            || !self.are_quantities;
+            || (width > 1 && column.is_none() && (own.is_some() || self.are_columns_classes(predictions)))
+            || self.different_numbers <= 2;
 
         if width == 0 && !has_classes {
             return Err("the predictions have no score and no class".to_owned());
         }
         if query.task.map_or(!is_classifier, |task| task == Task::Regression) {
-            if width > 1 && self.column.is_none() {
+            if width > 1 && column.is_none() {
                 return Err(format!(
                     "'{name}' has {width} columns; name one with `score: {name}[N]`, counted from 1"
                 ));
             }
-            let score = Some(Score::Column(self.column.unwrap_or(0)));
+            let score = Some(Score::Column(column.unwrap_or(0)));
             return Ok(VersionReader { notes: Vec::new(), score, classifier: None });
         }
         let Some(labels) = &self.labels else {
@@ -330,7 +354,7 @@ impl<'a> QueryReader<'a> {
         }
 
         let spelled = |class: &String| respelled(&[plain(class)], &model.known).remove(0);
-        let mut column = if width > 1 { self.column } else { None };
+        let mut column = if width > 1 { self.column(predictions) } else { None };
         if let Some(class) = &query.score_class {
             let missing = || format!("score: no column of '{name}' is known to be that of '{class}'");
             if width <= 1 {

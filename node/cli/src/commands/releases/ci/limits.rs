@@ -2,11 +2,14 @@
 
 use starling_domain::models::{OutputClasses, TensorSpec};
 use starling_engine::outputs::output_classes::for_output;
+use starling_engine::outputs::output_ref::{Element, OutputRef};
 use starling_engine::outputs::score::{Purpose, Score, ScoreError, choose_score, is_label};
+use starling_engine::outputs::targets;
 use starling_rows::quality::{MeasuredOutputs, Measurement, ScoreCollector};
 use starling_statistics::quality::{Metric, Task};
 
 use super::report::Check;
+use crate::CliError;
 
 /// A metric with the value that it must reach.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -79,6 +82,39 @@ impl Limit {
     }
 }
 
+/// Chooses the outputs of the target that `--score` names. Returns `None` unless the model has several targets.
+pub(super) fn measured_target(
+    outputs: &[TensorSpec],
+    classes: &[OutputClasses],
+    setting: Option<&str>,
+) -> Result<Option<MeasuredOutputs>, CliError> {
+    let Some(class) = targets::class_output(outputs) else { return Ok(None) };
+    let index_of = |name: &str| outputs.iter().position(|spec| spec.name == name);
+    let reference = setting.map(|setting| OutputRef::parse(setting, |name| index_of(name).is_some()));
+    let score = match reference.map(|reference| index_of(reference.output)) {
+        Some(None) => return Ok(None),
+        Some(Some(named)) if named != class => named,
+        _ => choose_score(outputs, classes, None, Purpose::Classification { positive: None })
+            .map_or(class, |score| score.output),
+    };
+    let Some(count) = targets::count(&outputs[class], &outputs[score]) else { return Ok(None) };
+
+    match reference.and_then(|reference| reference.element) {
+        Some(Element::Position(position)) if (1..=count as i64).contains(&position) => {
+            Ok(Some(MeasuredOutputs {
+                class: Some(class),
+                score: (score != class).then_some((score, None)),
+                number: Some((score, None)),
+                target: Some(position as usize - 1),
+            }))
+        }
+        _ => Err(CliError::Local(format!(
+            "the model predicts {count} targets, and a row has one label; choose one with --score '{}[N]', from 1 to {count}",
+            outputs[score].name
+        ))),
+    }
+}
+
 /// Chooses which outputs hold the predicted `class`, a classifier's `score` and a regression's `number`. The last
 /// two are pairs of an output index and an optional column. If `--score` is given, only that output is measured.
 pub(super) fn measured_outputs(
@@ -93,6 +129,7 @@ pub(super) fn measured_outputs(
             class: None,
             score: Some((output, column)),
             number: Some((output, column)),
+            target: None,
         });
     }
 
@@ -113,6 +150,7 @@ pub(super) fn measured_outputs(
             .or_else(|| first_scalar(|output| !output.data_type.is_float())),
         score: score.filter(|output| outputs[*output].shape.len() <= 2).map(|output| (output, None)),
         number: outputs.iter().position(|output| output.data_type.is_float()).map(|output| (output, None)),
+        target: None,
     })
 }
 

@@ -112,7 +112,7 @@ pub struct CiArgs {
     /// The column of --labels that holds the ground truth
     #[arg(long, value_name = "COLUMN", default_value = "label")]
     label_column: String,
-    /// The output to compare with --labels, or a column of it such as 'quantiles[2]' [default: the probability
+    /// The output to compare with --labels, or a column or target such as 'quantiles[2]' [default: the probability
     /// output for a classifier's metrics, the first floating-point output for a regression's]
     #[arg(long, value_name = "OUTPUT", requires = "labels")]
     score: Option<String>,
@@ -208,9 +208,12 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
 
     let outputs = &candidate.signature().outputs;
     let classes = candidate.model().classes();
-    let measured = limits::measured_outputs(outputs, classes, args.score.as_deref());
+    let score = args.score.as_deref();
+    let target = if args.labels.is_some() { limits::measured_target(outputs, classes, score)? } else { None };
+    let measured = target.map_or_else(|| limits::measured_outputs(outputs, classes, score), Ok);
     let measured = measured.map_err(|reason| CliError::Local(format!("--score: {reason}")))?;
-    let score_classes = measured.score.map(|(output, _)| limits::score_classes(classes, &outputs[output]));
+    let named_score = if target.is_some() { None } else { measured.score };
+    let score_classes = named_score.map(|(output, _)| limits::score_classes(classes, &outputs[output]));
 
     // `finite` notices NaN and infinite outputs in every run of `watched_candidate`.
     let finite = Arc::new(FiniteOutputs::default());

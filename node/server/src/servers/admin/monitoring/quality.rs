@@ -335,6 +335,7 @@ fn known_versions(running: &RunningNode, model: &Model) -> Vec<KnownVersion> {
         label: version.label.to_string(),
         outputs: version.signature.outputs.clone(),
         classes: inference.classes(model, version),
+        dropped_outputs: Quality::dropped_outputs(&running.consensus.applied().state, model, version),
     };
     model.versions.values().map(|version| known(version)).collect()
 }
