@@ -45,6 +45,8 @@ pub struct Inspection {
     /// The packages that were installed for the model, with one `name==version` on each line.
     pub packages: Option<String>,
     pub is_remote: bool,
+    /// See [`starling_domain::Version::is_detector`].
+    pub is_detector: bool,
     /// See [`crate::remote::contract`].
     pub contract: Option<String>,
     /// See [`starling_domain::Version::json_outputs`].
@@ -167,6 +169,7 @@ pub(crate) fn read(
             native_bytes,
             packages,
             is_remote: false,
+            is_detector: session.is_detector(),
             contract: None,
             json_outputs: session.json_outputs(),
             input_forms: InputForms { times: session.input_rules().zones, takes_sent: false },
@@ -198,6 +201,7 @@ fn inspect_declared(
         native_bytes: session.native_bytes(),
         packages: session.environment().map(str::to_owned),
         is_remote: session.remote().is_some(),
+        is_detector: false,
         contract: session.contract().map(str::to_owned),
         json_outputs: Vec::new(),
         input_forms: InputForms::default(),

@@ -78,6 +78,8 @@ pub struct ScoreCollector {
     pub unlabelled: u64,
     /// The words that were treated as a missing label, such as `None`.
     pub skipped_words: BTreeSet<String>,
+    /// Whether the model predicts -1 for an anomaly and 1 for a normal row.
+    pub is_detector: bool,
     outputs: MeasuredOutputs,
     output_names: Vec<String>,
     class_names: ClassNames,

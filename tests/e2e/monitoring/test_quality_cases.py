@@ -22,9 +22,10 @@ import xgboost
 from scipy import special, stats
 from skl2onnx import to_onnx
 from sklearn import metrics
-from sklearn.ensemble import RandomForestClassifier
+from sklearn.ensemble import IsolationForest, RandomForestClassifier
 from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.multiclass import OneVsRestClassifier
+from sklearn.svm import LinearSVC, OneClassSVM
 
 from node import ROOT, Node, eventually
 
@@ -549,6 +550,78 @@ class Targets(Fitted):
             serve(model, ["id"], onnx_file.identity([("x", "output", "FP64", [-1, 3])]))
             predict(model, pd.DataFrame({"id": range(300), "x": scores.tolist()}))
             self.assert_values(measure(model, self.labels(truth)), accuracy=(logits.argmax(axis=1) == truth).mean())
+
+
+class Detectors(Fitted):
+    def setUp(self):
+        super().setUp()
+        self.is_fraud = self.random.random(600) < 0.1
+        shifts = 2.5 * self.is_fraud[:, None] * self.random.choice([-1, 1], (600, 2))
+        self.rows = (self.random.normal(size=(600, 2)) + shifts).astype(np.float32)
+        self.truth = self.is_fraud.astype(int)
+        self.forest = IsolationForest(n_estimators=10, contamination=0.1, random_state=0).fit(self.rows)
+
+    def assert_detected(self, found, detector, **more):
+        pair = self.is_fraud, detector.predict(self.rows) == -1
+        scores = {"accuracy": metrics.accuracy_score(*pair), "recall": metrics.recall_score(*pair)}
+        self.assert_values(found, precision=metrics.precision_score(*pair), **scores, **more)
+
+    def test_every_convention_of_labels_gives_the_same_metrics(self):
+        self.serve_rows("isolation", self.saved(self.forest), self.rows)
+        signs, words = 1 - 2 * self.truth, np.where(self.is_fraud, "fraud", "legit")
+        custom = {"flagged": {"sql": "avg(prediction + 2 * label)", "better": "lower"}}
+        flagged = (self.forest.predict(self.rows) == -1).mean() + 2 * self.truth.mean()
+        for truth, settings in [
+            (self.truth, {}),
+            (self.is_fraud, {}),
+            (np.where(self.is_fraud, "yes", "no"), {}),
+            (signs, {}),
+            (-signs, {"positive": 1}),
+            (words, {"positive": "fraud"}),
+            (np.where(self.is_fraud, 1, None), {"missing": 0, "after": "1ms"}),
+        ]:
+            with self.subTest(labels=set(truth), settings=settings):
+                found = measure("isolation", self.labels(truth), customMetrics=custom, **settings)
+                self.assert_detected(found, self.forest, flagged=flagged)
+
+        for truth in (words, np.where(self.is_fraud, 1, None)):
+            unknown = measure("isolation", self.labels(truth))["metrics"]["accuracy"]["unknown"]
+            self.assertIn("set `positive` to the label of an anomaly", unknown)
+        self.assert_report_fails("both -1 and 0", "isolation", np.arange(600) % 3 - 1)
+        self.assert_report_fails("no label is '-1'", "isolation", self.truth, positive=-1)
+
+    def test_a_useless_detector_is_worse_than_a_good_one(self):
+        good = OneClassSVM(nu=0.1, gamma=0.05).fit(self.rows)
+        useless = IsolationForest(n_estimators=10, random_state=0).fit(self.rows + 50)
+        self.serve_rows("novelty", self.saved(good), self.rows)
+        node.run("model", "push", "novelty", self.saved(useless), "--label", "v2", "--columns", "x0,x1")
+        self.assert_detected(measure("novelty", self.labels(self.truth)), good)
+        accuracies = [((one.predict(self.rows) == -1) == self.is_fraud).mean() for one in (good, useless)]
+        difference = report("novelty", "v1", "v2")["comparison"]["metrics"]["accuracy"]["difference"]
+        self.assertAlmostEqual(difference["value"], accuracies[1] - accuracies[0])
+        self.assertLess(difference["high"], 0)
+
+    def test_other_models_that_predict_signs_must_be_declared(self):
+        exported = to_onnx(self.forest, self.rows[:1], target_opset={"": 17, "ai.onnx.ml": 3})
+        self.serve_rows("exported", exported.SerializeToString(), self.rows)
+        advice = r"`task: anomalyDetection`.*`classes: \[-1, 1\]`"
+        self.assert_report_fails(advice, "exported", self.truth)
+        found = measure("exported", self.labels(self.truth), task="anomalyDetection")
+        self.assert_detected(found, self.forest)
+        auc = metrics.roc_auc_score(self.truth, -self.forest.decision_function(self.rows))
+        self.assert_values(found, delta=1e-3, auc=auc)
+
+        truth = (self.rows[:, 0] + self.random.normal(size=600) > 0).astype(int)
+        svm = LinearSVC().fit(self.rows, 2 * truth - 1)
+        self.serve_rows("margins", self.saved(svm), self.rows)
+        self.assert_report_fails(advice, "margins", truth)
+        found = measure("margins", self.labels(truth), classes=[-1, 1])
+        self.assert_values(found, recall=metrics.recall_score(truth, svm.predict(self.rows) == 1))
+
+    def test_a_classifier_of_0_and_1_is_not_read_as_a_detector(self):
+        serve("outliers", ["id"], onnx_file.identity([("x", "label", "INT64", [-1])]))
+        predict("outliers", pd.DataFrame({"id": range(600), "x": self.truth}))
+        self.assert_report_fails("predicts '0', '1'; remove `task`", "outliers", self.truth, task="anomalyDetection")
 
 
 class Evidence(Case):

@@ -14,9 +14,10 @@ import pytest
 import yaml
 from skl2onnx import to_onnx
 from sklearn import metrics
-from sklearn.ensemble import RandomForestClassifier
+from sklearn.ensemble import IsolationForest, RandomForestClassifier
 from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.multiclass import OneVsRestClassifier
+from sklearn.svm import LinearSVC
 
 import onnx_file
 import warm_python
@@ -229,7 +230,6 @@ class EqualToScikitLearn(unittest.TestCase):
 
     @pytest.mark.long
     def test_an_anomaly_detector(self):
-        self.enterContext(warm_python.as_default("pandas", "sklearn.ensemble"))
         forest = IsolationForest(n_estimators=10, contamination=0.2, random_state=0).fit(self.FEATURES)
         truth = (abs(self.AMOUNTS) > 2).astype(int)
         recall = metrics.recall_score(truth, forest.predict(self.FEATURES) == -1)

@@ -140,9 +140,8 @@ impl Quality {
 
     /// Fails unless the settings choose one number and one class in each row of the version.
     pub(super) fn check_elements(&self, version: &Version) -> Result<(), FieldError> {
-        let outputs = &version.signature.outputs;
-        let semantics = OutputSemantics::new(self, outputs, version.classes.as_deref().unwrap_or_default());
-        Elements::new(self, outputs, semantics.score()).check()
+        let semantics = OutputSemantics::from_version(self, version);
+        Elements::new(self, &version.signature.outputs, semantics.score()).check()
     }
 
     /// The outputs of a version that `capture.drop` keeps out of the inference log.
@@ -154,8 +153,7 @@ impl Quality {
 
     /// Fails if the version names two classes, and neither is the positive one.
     pub(super) fn require_positive(&self, version: &Version) -> Result<(), FieldError> {
-        let classes = version.classes.as_deref().unwrap_or_default();
-        let reason = OutputSemantics::new(self, &version.signature.outputs, classes).no_positive();
+        let reason = OutputSemantics::from_version(self, version).no_positive();
         reason.map_or(Ok(()), |reason| Err(FieldError::new("quality", reason)))
     }
 

@@ -6,6 +6,7 @@
 use starling_domain::rollouts::spec::{Gate, GateTest};
 use starling_domain::rollouts::{RolloutSpec, Stage};
 use starling_domain::{Model, State, Version, VersionLabel};
+use starling_statistics::quality::class_names::MAP_DETECTOR_SCORE;
 use starling_statistics::quality::{Metric, Task};
 use starling_statistics::verdict::COMPARED_SHARE_MIN;
 
@@ -100,7 +101,7 @@ impl Quality {
         let outputs = &version.signature.outputs;
         let name = metric.name();
         let label = &version.label;
-        let semantics = OutputSemantics::new(self, outputs, version.classes.as_deref().unwrap_or_default());
+        let semantics = OutputSemantics::from_version(self, version);
         let (task, kind) = match self.task {
             Some(QualityTask::Regression) => (Task::Regression, "predicts numbers"),
             // Neither the settings nor the outputs tell the task. Only the labels will, so nothing can be checked yet.
@@ -115,9 +116,12 @@ impl Quality {
         let needs_score =
             matches!(metric, Metric::Auc | Metric::AveragePrecision | Metric::LogLoss | Metric::Brier);
         if needs_score && semantics.scores.is_empty() && !outputs.is_empty() {
-            return Err(format!(
-                "version {label} has no score, so it has no {name}; choose another metric, or set `quality.score`"
-            ));
+            let remedy = if semantics.is_detector {
+                MAP_DETECTOR_SCORE
+            } else {
+                "choose another metric, or set `quality.score`"
+            };
+            return Err(format!("version {label} has no score, so it has no {name}; {remedy}"));
         }
         Ok(())
     }

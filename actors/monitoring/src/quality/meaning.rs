@@ -5,10 +5,11 @@
 //! path names an output, and may select one element by class or position: `probabilities[fraud]`, `probabilities[2]`.
 //! The `missing` setting is the label that is assumed for predictions without one, so it is usually the negative class.
 
+use starling_domain::Version;
 use starling_domain::models::{OutputClasses, TensorSpec};
 use starling_engine::outputs::output_ref::{Element, OutputRef, listed};
 use starling_engine::outputs::score::{Purpose, ScoreError, choose_score, is_label, is_probability};
-use starling_statistics::quality::class_names::{implied_positive, no_positive};
+use starling_statistics::quality::class_names::{MAP_DETECTOR_SCORE, implied_positive, no_positive};
 
 use super::elements::Elements;
 use super::{Quality, QualityTask};
@@ -26,6 +27,7 @@ pub struct OutputSemantics {
     targets: Option<(Option<i64>, usize)>,
     /// Only the labels will show whether the columns of the score are classes or quantities.
     may_be_quantities: bool,
+    pub(super) is_detector: bool,
 }
 
 impl OutputSemantics {
@@ -93,12 +95,32 @@ impl OutputSemantics {
             quality.task.is_some() || has_classes || !classes.is_empty() || positive.is_some();
         let is_classifier = !is_regression && (is_known_classifier || has_class_columns);
         let may_be_quantities = has_class_columns && !is_known_classifier && !elements.has_class_output();
-        Self { scores, classes, positive, is_classifier, targets, may_be_quantities }
+        let is_detector = quality.task == Some(QualityTask::AnomalyDetection);
+        Self { scores, classes, positive, is_classifier, targets, may_be_quantities, is_detector }
+    }
+
+    /// For a version that is known to be an anomaly detector. It is measured as one, unless the settings have a `task`.
+    #[must_use]
+    pub fn for_detector(self, quality: &Quality) -> Self {
+        if quality.task.is_some() {
+            return self;
+        }
+        let positive = quality.positive.as_ref().map(ClassLabel::text);
+        Self { classes: Vec::new(), positive, is_classifier: true, is_detector: true, ..self }
+    }
+
+    /// The semantics of a stored version.
+    pub(super) fn from_version(quality: &Quality, version: &Version) -> Self {
+        let semantics =
+            Self::new(quality, &version.signature.outputs, version.classes.as_deref().unwrap_or_default());
+        if version.is_detector { semantics.for_detector(quality) } else { semantics }
     }
 
     /// The reason why some metrics are unknown, if the version names two classes and neither is the positive one.
     pub(super) fn no_positive(&self) -> Option<String> {
-        let ([one, other], None) = (&self.classes[..], &self.positive) else { return None };
+        let ([one, other], None, false) = (&self.classes[..], &self.positive, self.is_detector) else {
+            return None;
+        };
         Some(no_positive([one, other]))
     }
 
@@ -110,10 +132,19 @@ impl OutputSemantics {
     /// Such as `score probabilities; classes No, Yes; positive class Yes`. It also names the settings to add.
     pub fn describe(&self) -> String {
         let mut parts = vec![match &self.scores[..] {
+            [] if self.is_detector => format!("no score, so no AUC; {MAP_DETECTOR_SCORE}"),
             [] => "no score".to_owned(),
             [only] => format!("score {only}"),
             several => format!("the score is not known; set `score` to one of {}", listed(several)),
         }];
+        if self.is_detector {
+            parts.insert(0, "anomaly detector".to_owned());
+            parts.extend(
+                self.positive.as_ref().map(|label| format!("anomaly label {}", label.escape_debug())),
+            );
+            return parts.join("; ");
+        }
+
         parts.extend(self.targets.map(|(target, count)| match target {
             Some(target) => format!("target {target} of {count}"),
             None => format!("{count} targets; choose one with `score` or `prediction`"),

@@ -62,6 +62,7 @@ pub struct Measurement {
 pub struct KnownVersion {
     pub label: String,
     pub outputs: Vec<TensorSpec>,
+    pub is_detector: bool,
     pub classes: Arc<[OutputClasses]>,
     /// See [`Quality::dropped_outputs`].
     pub dropped_outputs: Vec<String>,
@@ -95,6 +96,8 @@ fn add_versions(query: &mut QualityQuery, quality: &Quality, versions: &[KnownVe
     query.dropped_outputs = versions.iter().flat_map(|version| version.dropped_outputs.clone()).collect();
     let newest = BTreeMap::from_iter(versions.iter().flat_map(|version| version.time_inputs.clone()));
     query.input_zones = newest.into_iter().filter_map(|(name, zone)| Some((name, zone?))).collect();
+    let detectors = versions.iter().filter(|version| version.is_detector && quality.task.is_none());
+    query.detectors = detectors.map(|version| version.label.clone()).collect();
     let Some(score) = query.score.clone() else { return };
     let is_output =
         |name: &str| versions.iter().flat_map(|version| &version.outputs).any(|it| it.name == name);

@@ -27,7 +27,7 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use starling_domain::codec::FEATURE_LEVEL_MIN;
-use starling_domain::models::INPUT_FORMS_SINCE;
+use starling_domain::models::{INPUT_FORMS_SINCE, PROVENANCE_SINCE};
 use starling_domain::{FeatureLevel, ResourceKey, State};
 use starling_resources::csv::Csv;
 use starling_resources::document::spec_of;
@@ -61,7 +61,7 @@ pub struct Quality {
     /// By default the task follows from the outputs and the labels.
     #[serde(default)]
     pub task: Option<QualityTask>,
-    /// The class that a high score stands for.
+    /// The class that a high score stands for, or the label of an anomaly.
     #[serde(default)]
     pub positive: Option<ClassLabel>,
     /// Scores from this value on predict the positive class. By default the model's own class counts, or 0.5.
@@ -114,6 +114,8 @@ pub enum QualityTask {
     Classification,
     /// The labels are quantities.
     Regression,
+    /// The model predicts -1 for an anomaly and 1 for a normal row. This is the default for scikit-learn's detectors.
+    AnomalyDetection,
 }
 
 /// Where the labels come from.
@@ -310,7 +312,9 @@ impl Quality {
             task: self.task.map(|task| match task {
                 QualityTask::Classification => Task::Multiclass,
                 QualityTask::Regression => Task::Regression,
+                QualityTask::AnomalyDetection => Task::Binary,
             }),
+            is_anomaly_detection: self.task == Some(QualityTask::AnomalyDetection),
             positive: self.positive.as_ref().map(ClassLabel::text),
             threshold: self.threshold,
             classes: self.classes.iter().map(ClassLabel::text).collect(),
@@ -337,6 +341,9 @@ impl Kind for Quality {
     const PLURAL: &'static str = "qualities";
 
     fn needs(&self) -> FeatureLevel {
+        if self.task == Some(QualityTask::AnomalyDetection) {
+            return PROVENANCE_SINCE;
+        }
         let is_only_for_keys = |table: &LabelSource| table.time_zone.is_some() && table.time.is_none();
         if self.table().is_some_and(is_only_for_keys) { INPUT_FORMS_SINCE } else { FEATURE_LEVEL_MIN }
     }
@@ -377,6 +384,10 @@ impl Kind for Quality {
         }
         if self.k == Some(0) || (self.k.is_some() && self.task.is_some()) {
             return Err(invalid("k", "must be 1 or more, and is for rankings, which have no `task`"));
+        }
+
+        if self.task == Some(QualityTask::AnomalyDetection) && !self.classes.is_empty() {
+            return Err(invalid("classes", "does not apply to `task: anomalyDetection`; remove it"));
         }
 
         let classification_fields = [

@@ -68,6 +68,8 @@ pub struct LocalModel {
     trees: Option<TreeSession>,
     /// Whether the version renames or converts outputs by the option `outputs`, which `trees` does not apply.
     pub maps_outputs: bool,
+    /// See [`starling_domain::Version::is_detector`].
+    pub is_detector: bool,
     keeps_lists: bool,
     has_compiled_code: bool,
     engine_note: Option<String>,
@@ -187,6 +189,7 @@ impl LocalModel {
         let sample = first.sample().map(|sample| checked::to_listed(&signature, sample));
         let trees = first.trees().cloned();
         let maps_outputs = first.maps_outputs();
+        let is_detector = first.is_detector();
         let engine_note = first.engine_note().map(str::to_owned);
         let warnings = warnings_for(&first, path, options.device);
         let keeps_lists = first.keeps_lists();
@@ -208,6 +211,7 @@ impl LocalModel {
             sessions_per_batch,
             trees,
             maps_outputs,
+            is_detector,
             keeps_lists,
             has_compiled_code,
             engine_note,

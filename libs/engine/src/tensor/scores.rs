@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use starling_domain::Signature;
+use starling_domain::models::DataType;
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 
@@ -84,6 +85,15 @@ pub(super) fn take(
 
     request.outputs.retain(|output| !is_score(output));
     Ok(Some(wanted))
+}
+
+/// Whether the model is an anomaly detector of scikit-learn: only these have both scores and one integer output.
+/// `own` is the signature before the option `outputs`.
+pub(crate) fn is_detector(own: &Signature, rules: &InputRules) -> bool {
+    let has_both_scores = SCORES.iter().all(|name| rules.scores.contains_key(*name));
+    let [output] = &own.outputs[..] else { return false };
+    has_both_scores
+        && matches!(output.data_type, DataType::Int8 | DataType::Int16 | DataType::Int32 | DataType::Int64)
 }
 
 impl InputRules {

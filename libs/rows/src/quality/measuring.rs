@@ -4,7 +4,7 @@
 use starling_statistics::quality::class_names::{
     NO_POSITIVE, are_same, implied_positive, is_word, no_positive,
 };
-use starling_statistics::quality::{LabelledSample, Metric, NumberSample, Task};
+use starling_statistics::quality::{LabelledSample, Metric, NumberSample, QualityQuery, Task};
 
 use super::logged::table::{self, TableRow};
 use super::single_score::contradiction;
@@ -24,6 +24,10 @@ impl ScoreCollector {
             self.measure_numbers(metric)
         } else if have_equal_numbers(self.written.iter().map(String::as_str)) {
             Err(EQUAL_NUMBERS.to_owned())
+        } else if self.is_detector {
+            self.measure_detector(metric)
+        } else if self.may_be_detector() {
+            Err("the model predicts -1 and 1, but a label is 0; write the labels as the model's classes, -1 and 1".to_owned())
         } else if !metric.uses_predicted_classes() {
             self.measure_scores(metric)
         } else if self.predicted.is_empty() {
@@ -31,6 +35,33 @@ impl ScoreCollector {
         } else {
             self.measure_class_output(metric)
         }
+    }
+
+    fn may_be_detector(&self) -> bool {
+        let [predicted, labels] =
+            [&self.predicted, &self.labels].map(|names| Vec::from_iter(names.iter().cloned()));
+        self.scores.classes.is_empty() && self.scores.width <= 2 && table::is_ambiguous(&predicted, &labels)
+    }
+
+    fn measure_detector(&self, metric: Metric) -> MeasureResult {
+        // Without a score output, `scores` holds the predicted classes.
+        let scores = if self.outputs.score.is_some() { self.scores.rows() } else { None };
+        let mut scores = scores.into_iter().flatten();
+        let rows = self.table.iter().map(|row| TableRow {
+            label: row.label.map_or("", |index| self.labels[usize::from(index)].as_str()),
+            class: row.class.map(|index| self.predicted[usize::from(index)].as_str()),
+            scores: scores.next().unwrap_or_default(),
+        });
+
+        let query = QualityQuery {
+            is_anomaly_detection: true,
+            positive: self.positive.clone(),
+            ..QualityQuery::default()
+        };
+        let (sample, notes) = table::read(&self.scores.range.name, query, metric, rows)
+            .map_err(|error| for_flags(&error.to_string()))?;
+        let value = sample.value(metric).map_err(|reason| for_flags(&reason))?;
+        Ok(Measurement { value, notes: notes.iter().map(|note| for_flags(note)).collect() })
     }
 
     fn measure_numbers(&self, metric: Metric) -> MeasureResult {
@@ -247,9 +278,10 @@ impl ScoreCollector {
             None if reads_scores => self.scores.classes.clone(),
             None => Vec::new(),
         };
-        let (sample, reader_notes) =
-            table::read(&self.scores.range.name, classes, positive.map(|_| "1".to_owned()), metric, rows)
-                .map_err(|error| for_flags(&error.to_string()))?;
+        let query =
+            QualityQuery { classes, positive: positive.map(|_| "1".to_owned()), ..QualityQuery::default() };
+        let (sample, reader_notes) = table::read(&self.scores.range.name, query, metric, rows)
+            .map_err(|error| for_flags(&error.to_string()))?;
         let mut notes = Vec::from_iter(note);
         match positive {
             None => notes.extend(reader_notes.iter().map(|note| for_flags(note))),

@@ -42,6 +42,10 @@ pub fn no_positive([one, other]: [&str; 2]) -> String {
     format!("{NO_POSITIVE}: set `positive` to '{}' or '{}'", one.escape_debug(), other.escape_debug())
 }
 
+/// The remedy if an anomaly detector has no score.
+pub const MAP_DETECTOR_SCORE: &str =
+    "a scikit-learn detector gets one with --map-output label=output --map-output score=decision_function";
+
 pub const NO_POSITIVE: &str = "the positive class is not known";
 
 #[cfg(test)]

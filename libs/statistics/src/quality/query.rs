@@ -41,6 +41,12 @@ pub struct QualityQuery {
     /// By default the task follows from the outputs and the labels. Both kinds of classification mean the same
     /// here: the number of classes decides between them.
     pub task: Option<Task>,
+    /// Whether every version is read as an anomaly detector, which predicts -1 for an anomaly and 1 for a normal row.
+    #[serde(default)]
+    pub is_anomaly_detection: bool,
+    /// Without `task`: the versions that are read as anomaly detectors.
+    #[serde(default)]
+    pub detectors: BTreeSet<String>,
     /// The positive class, as the labels or the model spell it. By default it follows from the model's predicted classes, or is
     /// the label that sorts last.
     pub positive: Option<String>,

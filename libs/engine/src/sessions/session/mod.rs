@@ -263,6 +263,11 @@ impl ModelSession {
         self.mapped.is_some()
     }
 
+    /// See [`starling_domain::Version::is_detector`].
+    pub(crate) fn is_detector(&self) -> bool {
+        scores::is_detector(self.own_signature(), &self.input_rules())
+    }
+
     /// Set for a remote version.
     pub fn remote(&self) -> Option<&RemoteLink> {
         if let Engine::Remote(session) = &self.engine { Some(session.link()) } else { None }

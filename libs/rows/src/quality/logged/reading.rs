@@ -1,6 +1,8 @@
 //! Decides how the outputs of a version are read, and turns its labelled rows into samples for the metrics.
 //! A reading is such an interpretation: the task, the class of each score column, and the positive class.
 
+pub(super) mod detector;
+
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
@@ -202,6 +204,13 @@ impl<'a> QueryReader<'a> {
         version: &str,
         predictions: &Predictions,
     ) -> ScoreInterpretation {
+        if self.is_detector(version, predictions) {
+            return self.as_classifier(predictions, |reader| reader.interpret_scores(version, predictions));
+        }
+        self.interpret_scores(version, predictions)
+    }
+
+    fn interpret_scores(&self, version: &str, predictions: &Predictions) -> ScoreInterpretation {
         let labels = self.labels.as_deref().unwrap_or_default();
         let width = predictions.width;
         let is_inferred = self.query.classes.is_empty()
@@ -233,6 +242,10 @@ impl<'a> QueryReader<'a> {
         predictions: &Predictions,
         reference: Option<&ScoreInterpretation>,
     ) -> Result<VersionReader, String> {
+        if self.is_detector(version, predictions) {
+            return self.detector_reading(predictions, reference).map_err(|error| error.to_string());
+        }
+
         let query = self.query;
         let name = &predictions.score_name;
         let width = predictions.width;
@@ -287,6 +300,13 @@ impl<'a> QueryReader<'a> {
             used.into_iter().map(|class| self.written_classes[usize::from(*class)].as_str()),
         ) {
             return Err(EQUAL_NUMBERS.to_owned());
+        }
+        let names_classes = own.is_some() || !query.classes.is_empty();
+        if !names_classes
+            && width <= 2
+            && detector::is_ambiguous(&self.predicted_classes(predictions), labels)
+        {
+            return Err("the model predicts -1 and 1, but a label is 0; set `task: anomalyDetection` if -1 means an anomaly, or `classes: [-1, 1]` if it means the label 0".to_owned());
         }
 
         // If a guessed score contradicts the predicted classes, the version is read as if it had no score. That way

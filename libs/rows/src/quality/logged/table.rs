@@ -8,6 +8,7 @@ use super::join::LabelledRow;
 use super::labels::Value;
 use super::outputs::Predictions;
 use super::reading::QueryReader;
+pub(in crate::quality) use super::reading::detector::is_ambiguous;
 use crate::RowsError;
 
 /// Recognises no output by its name, because the caller has already chosen the outputs.
@@ -20,12 +21,11 @@ pub(in crate::quality) struct TableRow<'a> {
     pub scores: &'a [f64],
 }
 
-/// Returns the sample and the notes on how it was read. `classes` are those of the scores, if they are known.
+/// Returns the sample and the notes on how it was read. `query` has the settings for reading it.
 /// Fails if the `metric` needs a positive class, and there is none.
 pub(in crate::quality) fn read<'a>(
     score_name: &str,
-    classes: Vec<String>,
-    positive: Option<String>,
+    query: QualityQuery,
     metric: Metric,
     table: impl Iterator<Item = TableRow<'a>>,
 ) -> Result<(LabelledSample, Vec<String>), RowsError> {
@@ -41,7 +41,7 @@ pub(in crate::quality) fn read<'a>(
         return Err(RowsError::Refused("there are too many classes for this metric".to_owned()));
     }
     let values = Vec::from_iter(labels.texts().map(|label| Value::Text(label.to_owned())));
-    let query = QualityQuery { task: Some(Task::Multiclass), classes, positive, ..QualityQuery::default() };
+    let query = QualityQuery { task: Some(Task::Multiclass), ..query };
     let reader =
         QueryReader::new(&query, None, NO_NAMES, &values, &predicted, rows.iter().map(|row| row.label));
     // A scored table has no version name, and no other version to be compared with.

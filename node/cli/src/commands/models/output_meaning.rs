@@ -33,5 +33,6 @@ fn meaning(quality: &Quality, version: &Version) -> String {
             optional: false,
         })
     });
-    OutputSemantics::new(quality, &Vec::from_iter(outputs), &classes).describe()
+    let semantics = OutputSemantics::new(quality, &Vec::from_iter(outputs), &classes);
+    if version.is_detector { semantics.for_detector(quality) } else { semantics }.describe()
 }

@@ -22,6 +22,7 @@ use starling_connectors::lookups::LookedUpColumns;
 use starling_domain::rollouts::with_open_classes;
 use starling_engine::bundle::ModelKind;
 use starling_engine::devices::Device;
+use starling_engine::outputs::targets;
 use starling_engine::{EngineContext, EngineOptions, native};
 use starling_resources::duration;
 use starling_resources::percent::Percent;
@@ -116,7 +117,7 @@ pub struct CiArgs {
     /// output for a classifier's metrics, the first floating-point output for a regression's]
     #[arg(long, value_name = "OUTPUT", requires = "labels")]
     score: Option<String>,
-    /// The one of two classes that precision, recall, f1 and averagePrecision are about. Needed if the classes are words
+    /// The one of two classes that precision, recall, f1 and averagePrecision are about, or the label of an anomaly. Needed if the classes are words
     #[arg(long, value_name = "CLASS", requires = "labels")]
     positive: Option<String>,
     /// Minimum auc, averagePrecision, accuracy, precision, recall, f1 or r2 on --labels, such as auc=0.8. May be repeated
@@ -211,7 +212,12 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     let score = args.score.as_deref();
     let target = if args.labels.is_some() { limits::measured_target(outputs, classes, score)? } else { None };
     let measured = target.map_or_else(|| limits::measured_outputs(outputs, classes, score), Ok);
-    let measured = measured.map_err(|reason| CliError::Local(format!("--score: {reason}")))?;
+    let mut measured = measured.map_err(|reason| CliError::Local(format!("--score: {reason}")))?;
+    let is_detector = candidate.model().is_detector;
+    if is_detector {
+        // A detector's score has no known threshold, so its class counts with `--score` too.
+        measured.class = targets::class_output(outputs);
+    }
     let named_score = if target.is_some() { None } else { measured.score };
     let score_classes = named_score.map(|(output, _)| limits::score_classes(classes, &outputs[output]));
 
@@ -277,6 +283,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     if let Some(Rows { file, options }) = &labelled {
         let (model, mut quality) = ScoreCollector::from_model(watched_candidate.clone(), measured);
         quality.set_score_classes(&score_classes.unwrap_or_default());
+        quality.is_detector = is_detector;
         quality.set_positive(args.positive.as_deref());
         let refused = score_file(model, file, options, &mut quality).await;
         let refused = refused.map_err(explain_labels_error)?;

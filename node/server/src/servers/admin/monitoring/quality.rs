@@ -334,6 +334,7 @@ fn known_versions(running: &RunningNode, model: &Model) -> Vec<KnownVersion> {
         time_inputs: version.input_forms.times.clone(),
         label: version.label.to_string(),
         outputs: version.signature.outputs.clone(),
+        is_detector: version.is_detector,
         classes: inference.classes(model, version),
         dropped_outputs: Quality::dropped_outputs(&running.consensus.applied().state, model, version),
     };

@@ -120,6 +120,7 @@ pub(crate) async fn push(
         native_bytes,
         packages,
         is_remote,
+        is_detector,
         contract,
         json_outputs,
         input_forms,
@@ -166,7 +167,7 @@ pub(crate) async fn push(
         json_outputs,
         column_order,
         input_forms,
-        is_detector: false,
+        is_detector,
     };
     let pushed = register(running, &caller, announced, contents).await?;
     let origin_notice = match origin {
