@@ -590,6 +590,43 @@ class Detectors(Fitted):
         self.assert_report_fails("both -1 and 0", "isolation", np.arange(600) % 3 - 1)
         self.assert_report_fails("no label is '-1'", "isolation", self.truth, positive=-1)
 
+    def test_a_mapped_score_gives_the_auc_in_both_engines(self):
+        self.serve_rows("unscored", self.saved(self.forest), self.rows)
+        flags = "--map-output label=output --map-output score=decision_function"
+        self.assertIn(flags, " ".join(declare("unscored", self.labels(self.truth)).split()))
+        self.assertIn(flags, report("unscored")["metrics"]["auc"]["unknown"])
+
+        scores = self.forest.decision_function(self.rows)
+        for engine in ("native", "python"):
+            with self.subTest(engine):
+                self.serve_rows(engine, self.saved(self.forest), self.rows, "--engine", engine, *flags.split())
+                found = measure(engine, self.labels(self.truth))
+                self.assert_detected(found, self.forest, auc=metrics.roc_auc_score(self.truth, -scores))
+                self.assertIn("not a probability", found["metrics"]["brier"]["unknown"])
+                found = measure(engine, self.labels(self.truth), threshold=-0.05)
+                self.assert_values(found, recall=metrics.recall_score(self.truth, -scores >= -0.05))
+
+    def test_a_table_of_predictions_has_the_mapped_score(self):
+        flags = ["--map-output", "score=score_samples", "--engine", "python"]
+        self.serve_rows("scored", self.saved(self.forest), self.rows, *flags)
+        source, result = folder / "unscored.parquet", folder / "scored.parquet"
+        pd.DataFrame(self.rows, columns=["x0", "x1"]).to_parquet(source)
+        node.run("run", "scored", "--from", source, "--to", result, "--trust-code")
+        np.testing.assert_allclose(pd.read_parquet(result)["score"], self.forest.score_samples(self.rows))
+        found = measure("scored", self.labels(self.truth))
+        self.assert_values(found, auc=metrics.roc_auc_score(self.truth, -self.forest.score_samples(self.rows)))
+        self.assertIn("set `threshold`", found["metrics"]["recall"]["unknown"])
+
+    def test_a_low_score_is_an_anomaly_before_one_is_predicted(self):
+        lenient = IsolationForest(n_estimators=10, contamination=0.001, random_state=0).fit(self.rows)
+        is_normal = lenient.predict(self.rows) == 1
+        rows, truth = self.rows[is_normal], self.truth[is_normal]
+        flags = ["--map-output", "label=output", "--map-output", "score=decision_function"]
+        self.serve_rows("lenient", self.saved(lenient), rows, *flags)
+        found = measure("lenient", self.labels(truth))
+        self.assert_values(found, recall=0, auc=metrics.roc_auc_score(truth, -lenient.decision_function(rows)))
+        self.assertIn("not a probability", found["metrics"]["brier"]["unknown"])
+
     def test_a_useless_detector_is_worse_than_a_good_one(self):
         good = OneClassSVM(nu=0.1, gamma=0.05).fit(self.rows)
         useless = IsolationForest(n_estimators=10, random_state=0).fit(self.rows + 50)

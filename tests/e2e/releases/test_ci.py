@@ -230,6 +230,7 @@ class EqualToScikitLearn(unittest.TestCase):
 
     @pytest.mark.long
     def test_an_anomaly_detector(self):
+        self.enterContext(warm_python.as_default("pandas", "sklearn.ensemble"))
         forest = IsolationForest(n_estimators=10, contamination=0.2, random_state=0).fit(self.FEATURES)
         truth = (abs(self.AMOUNTS) > 2).astype(int)
         recall = metrics.recall_score(truth, forest.predict(self.FEATURES) == -1)

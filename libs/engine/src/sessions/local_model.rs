@@ -480,6 +480,8 @@ impl LocalModel {
             let found = extras.iter().position(|(known, _)| known == name);
             columns.extend(found.map(|at| extras.remove(at).1));
         }
+        // A score that only the option `outputs` has read is not a field that was left out.
+        extras.retain(|(_, column)| column.data_type == DataType::Bytes);
         if !extras.is_empty() {
             let mut left_out = self.left_out.lock();
             let remaining = LEFT_OUT_FIELDS_MAX.saturating_sub(left_out.len());

@@ -1,10 +1,10 @@
 //! Further scores of a scikit-learn model, which are computed only for requests that name them. They are not in the
-//! signature. In [`CheckedRequest::wanted`], their indexes follow those of the signature's outputs.
+//! signature, unless the option `outputs` maps them. In [`CheckedRequest::wanted`], their indexes follow those of the signature's outputs.
 
 use std::sync::Arc;
 
 use starling_domain::Signature;
-use starling_domain::models::DataType;
+use starling_domain::models::{DataType, TensorSpec};
 use starling_proto::inference::ModelInferRequest;
 use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
 
@@ -85,6 +85,17 @@ pub(super) fn take(
 
     request.outputs.retain(|output| !is_score(output));
     Ok(Some(wanted))
+}
+
+/// The scores that the model can compute, as outputs that the option `outputs` may map.
+pub(crate) fn specs(rules: &InputRules) -> impl Iterator<Item = TensorSpec> {
+    let available = rules.scores.iter().filter(|(name, _)| rules.score(name).is_ok());
+    available.map(|(name, shape)| TensorSpec {
+        name: name.clone(),
+        data_type: DataType::Fp64,
+        shape: shape.clone(),
+        optional: false,
+    })
 }
 
 /// Whether the model is an anomaly detector of scikit-learn: only these have both scores and one integer output.

@@ -67,8 +67,10 @@ struct SeenOutput {
 
 struct MappedOutputs {
     map: OutputMap,
-    /// The index of each source among the engine's outputs.
+    /// The index of each source among the engine's outputs. That of a further score is past the last of them.
     indexes: Vec<usize>,
+    /// The further scores that are sources, which every run computes.
+    scores: Vec<&'static str>,
     declared: Signature,
     kinds: Vec<OutputKind>,
 }
@@ -480,8 +482,12 @@ impl ModelSession {
         }
     }
 
-    /// Replaces the further scores that [`Self::fill`] has found in the requests.
-    pub(crate) fn want_scores(&mut self, scores: Vec<&'static str>) {
+    /// Replaces the further scores that [`Self::fill`] has found in the requests. The mapped ones are always computed.
+    pub(crate) fn want_scores(&mut self, mut scores: Vec<&'static str>) {
+        if let Some(mapped) = &self.mapped {
+            scores.retain(|name| !mapped.scores.contains(name));
+            scores.extend(&mapped.scores);
+        }
         match &mut self.engine {
             Engine::Chain(chain) => chain.scores = scores,
             Engine::Python(session) => session.want_scores(scores),
@@ -582,6 +588,9 @@ impl ModelSession {
             Engine::Remote(session) => session.fill(&[]),
             Engine::Trees(session) => session.fill_with_samples(kinds.len()),
         }
+        if self.mapped.is_some() {
+            self.want_scores(Vec::new());
+        }
     }
 
     /// Runs the model on the filled buffers. Blocking; `stop` ends the run early with an error.
@@ -604,12 +613,11 @@ impl ModelSession {
         self.first_run.get_or_init(|| ran.columns.iter().map(seen).collect());
         let Some(mapped) = &self.mapped else { return Ok(ran) };
 
-        let columns = mapped
-            .map
-            .0
-            .iter()
-            .zip(&mapped.indexes)
-            .map(|(output, index)| output.apply(&ran.columns[*index]));
+        let columns = mapped.map.0.iter().zip(&mapped.indexes).map(|(output, index)| {
+            let score = || ran.extras.iter().find(|(name, _)| *name == output.from).map(|(_, column)| column);
+            let source = ran.columns.get(*index).or_else(score);
+            output.apply(source.ok_or_else(|| format!("the model has not computed '{}'", output.from))?)
+        });
         let columns =
             columns.collect::<Result<_, _>>().map_err(|problem| RunError::Failed(problem.into()))?;
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use starling_domain::Signature;
+use starling_domain::{FeatureLevel, Signature};
 use starling_trees::TreeError;
 
 use super::{Compilation, Engine, MappedOutputs, ModelSession};
@@ -16,12 +16,17 @@ use crate::gpu::tensorrt::EnginePlan;
 use crate::native::compiled::{self, OpenedEngine};
 use crate::native::{self, TreeSession};
 use crate::onnx::onnx_session::{OnnxSession, without_path};
+use crate::onnx::output_kind::OutputKind;
 use crate::outputs::output_map::{self, OutputMap};
 use crate::python::PythonSession;
 use crate::remote::{DeclaredInputs, RemoteSession};
 use crate::sessions::session_options::SessionOptions;
+use crate::tensor::scores;
 use crate::text::TextSession;
 use crate::{EngineContext, LoadError, json_outputs};
+
+/// Feature level from which the option `outputs` may map a further score. Older nodes could not load such a version.
+const MAPPED_SCORES_SINCE: FeatureLevel = FeatureLevel::new(21);
 
 impl ModelSession {
     /// Loads a model from its file or folder. Blocking. Errors are the engine's own reasons, without the
@@ -70,13 +75,30 @@ impl ModelSession {
         let session = Self::open_engine(&engine_runtime, path, options)?;
 
         let own = if map.may_name_classes() { session.classes(path)? } else { Vec::new() };
-        let map =
-            map.resolve(|name| session.declared().outputs.iter().any(|spec| spec.name == name), &own)?;
+        let mut sources = session.declared().outputs.clone();
+        let own_count = sources.len();
+        sources.extend(scores::specs(&session.input_rules()));
+        let map = map.resolve(|name| sources.iter().any(|spec| spec.name == name), &own)?;
 
-        let (indexes, outputs) = map.specs(&session.declared().outputs)?;
-        let kinds = indexes.iter().map(|index| session.output_kinds()[*index]).collect();
+        let (indexes, outputs) = map.specs(&sources)?;
+        let is_mapped =
+            |name: &&str| indexes.iter().any(|index| *index >= own_count && sources[*index].name == *name);
+        let scores = Vec::from_iter(scores::SCORES.into_iter().filter(is_mapped));
+        if let Some(name) = scores.first()
+            && runtime.registered().is_none()
+            && runtime.lowest_level < MAPPED_SCORES_SINCE
+        {
+            return Err(format!("outputs: mapping '{name}' needs all nodes to be upgraded").into());
+        }
+
+        let kind_at =
+            |index: &usize| session.output_kinds().get(*index).copied().unwrap_or(OutputKind::Tensor);
+        let kinds = indexes.iter().map(kind_at).collect();
         let declared = Signature { outputs, ..session.declared().clone() };
-        Ok(Self { mapped: Some(Arc::new(MappedOutputs { map, indexes, declared, kinds })), ..session })
+        Ok(Self {
+            mapped: Some(Arc::new(MappedOutputs { map, indexes, scores, declared, kinds })),
+            ..session
+        })
     }
 
     /// Falls back to CUDA on the GPU with this number, unless the version needs TensorRT.
