@@ -1,12 +1,15 @@
-//! Finds and erases logged rows for `starling forget`, in the worker process `starling record-work`.
+//! Finds and erases logged rows for `starling forget` and `starling explain`, in the worker process `starling record-work`.
 
 use std::path::{Path, PathBuf};
 
 use starling_monitoring::inference_log::worker_protocol::{MatchedDecisions, MatchedRequest, RowFilter};
-use starling_monitoring::inference_log::{Hasher, journal};
+use starling_monitoring::inference_log::{Hasher, NewestRows, journal};
 use starling_rows::RowsError;
 use starling_rows::inference_log::table::InferenceLogTable;
-use starling_rows::inference_log::{FoundRequest, RowCondition, SearchResult, find as find_rows, matches_in};
+use starling_rows::inference_log::{
+    FoundRequest, NewestMatches, RowCondition, SearchResult, find as find_rows,
+    find_newest as find_newest_rows, matches_in,
+};
 
 use super::inference_log::{read, table_of};
 
@@ -49,6 +52,33 @@ pub(super) async fn find(
     let requests = requests.into_iter().map(matched).collect();
 
     let found = MatchedDecisions { is_recorded, missing, requests, ids: condition.ids(), with_lost_key };
+    std::fs::write(out, serde_json::to_vec(&found).map_err(std::io::Error::from)?)?;
+    Ok(count)
+}
+
+/// Writes [`NewestRows`] to a file as JSON. Returns the number of all matching rows.
+pub(super) async fn find_newest(
+    tables: &[String],
+    which: RowFilter,
+    row: Option<u32>,
+    limit: usize,
+    out: &Path,
+) -> Result<u64, RowsError> {
+    let tables = tables.iter().map(|table| InferenceLogTable::at(table)).collect::<Result<Vec<_>, _>>()?;
+    let NewestMatches { count, rows, search } =
+        find_newest_rows(&tables, &condition(which)?, row, limit).await?;
+
+    let mut notes =
+        Vec::from_iter(search.missing.iter().map(|name| format!("no logged row has the column {name}")));
+    let unsearched: u64 = search.with_lost_key.iter().map(|(count, ..)| count).sum();
+    if unsearched > 0 {
+        notes.push(format!(
+            "up to {unsearched} rows cannot be searched, because their hashes are from a key that the restored backup lacks"
+        ));
+    }
+
+    let rows = rows.into_iter().map(|(time, decision, row)| (time.0, decision, row)).collect();
+    let found = NewestRows { matches: count, rows, notes };
     std::fs::write(out, serde_json::to_vec(&found).map_err(std::io::Error::from)?)?;
     Ok(count)
 }

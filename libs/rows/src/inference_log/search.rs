@@ -1,13 +1,14 @@
-//! Finds the rows that a condition matches, before they are erased.
+//! Finds the rows that a condition matches, to erase or to explain them.
 //! The journal buffers logged requests in segments until they are added to a table.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use datafusion::arrow::array::{Array, AsArray, BooleanArray, RecordBatch};
 use datafusion::arrow::compute::{cast, concat, prep_null_mask_filter};
-use datafusion::arrow::datatypes::{DataType, Int64Type, Schema};
+use datafusion::arrow::datatypes::{DataType, Int64Type, Schema, UInt32Type};
 use datafusion::functions_aggregate::expr_fn::{count, max, min};
-use datafusion::logical_expr::ident;
+use datafusion::logical_expr::{Expr, ident, lit};
 use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
 use futures::StreamExt;
 
@@ -61,6 +62,56 @@ pub async fn find(
         result.add(&in_memory(batch_of(segment)?)?, condition).await?;
     }
     Ok(result)
+}
+
+#[derive(Debug, Default)]
+pub struct NewestMatches {
+    /// The number of all matching rows.
+    pub count: u64,
+    /// The time in microseconds since 1970, the decision and the position in the request.
+    pub rows: BTreeSet<(Reverse<i64>, String, u32)>,
+    /// Has no requests.
+    pub search: SearchResult,
+}
+
+/// Like [`find`], but keeps only the `limit` newest rows, so any condition needs little memory. `row` is a position in
+/// the request.
+pub async fn find_newest(
+    tables: &[InferenceLogTable],
+    condition: &RowCondition,
+    row: Option<u32>,
+    limit: usize,
+) -> Result<NewestMatches, RowsError> {
+    let mut found = NewestMatches::default();
+    for table in tables {
+        let Some((files, schema)) = table.files().await? else { continue };
+        let rows = context(table.folder())?.read_table(files_table(files, schema)?)?;
+        let mut predicate = found.search.predicate(&rows, condition).await?;
+        if let Some(row) = row {
+            predicate = predicate.and(ident("row").eq(lit(i64::from(row))));
+        }
+
+        let columns = ["time", "decision", "row"].map(ident);
+        let mut matching = rows.filter(predicate)?.select(columns)?.execute_stream().await?;
+        while let Some(batch) = matching.next().await {
+            let batch = batch?;
+            found.count += batch.num_rows() as u64;
+            let times = cast(batch.column(0), &DataType::Int64)?;
+            let decisions = cast(batch.column(1), &DataType::Utf8)?;
+            let positions = cast(batch.column(2), &DataType::UInt32)?;
+            for index in 0..batch.num_rows() {
+                found.rows.insert((
+                    Reverse(times.as_primitive::<Int64Type>().value(index)),
+                    decisions.as_string::<i32>().value(index).to_owned(),
+                    positions.as_primitive::<UInt32Type>().value(index),
+                ));
+                if found.rows.len() > limit {
+                    found.rows.pop_last();
+                }
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// Returns for each row of a segment of the journal whether it matches.
@@ -160,7 +211,8 @@ pub(super) async fn translated(
 }
 
 impl SearchResult {
-    async fn add(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<(), RowsError> {
+    /// Translates the condition for these rows, and notes the columns and hashes that it cannot search.
+    async fn predicate(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<Expr, RowsError> {
         let predicate = checked(rows, condition).await?;
         let is_missing_everywhere = |column: &String| !self.is_recorded || self.missing.contains(column);
         self.missing = predicate.missing.into_iter().filter(is_missing_everywhere).collect();
@@ -182,7 +234,11 @@ impl SearchResult {
             }
         }
 
-        let predicate = parse_condition(rows, &predicate.sql)?;
+        Ok(parse_condition(rows, &predicate.sql)?)
+    }
+
+    async fn add(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<(), RowsError> {
+        let predicate = self.predicate(rows, condition).await?;
         let columns = ["decision", "request_id", "time", "row"].map(ident).into_iter();
         let columns =
             Vec::from_iter(columns.chain([super::labels::or_null(rows, "item_key", DataType::Utf8)]));

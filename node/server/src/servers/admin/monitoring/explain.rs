@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use starling_domain::decision::Decision;
-use starling_domain::{LogIndex, State};
+use starling_domain::{Epoch, LogIndex, State};
+use starling_jobs::Job;
+use starling_monitoring::feedback::label::BATCH_NODE;
 use starling_proto::admin::{ExplainRequest, ExplainStep, Explanation as ExplanationWire};
 use starling_proto::inference::InferParameter;
+use starling_resources::all_of;
 use starling_rollouts::rollout::explain::{
     ExplainError, Explanation, explain as explain_decision, explain_key, model_of, routed_model,
 };
@@ -35,9 +38,62 @@ pub(crate) async fn explain(
     let running = node.running()?;
     let explanation = match request.decision.as_str() {
         "" => for_key(running, &request, timeout).await?,
-        id => for_decision(running, id.parse().map_err(invalid)?, timeout).await?,
+        id => {
+            let decision: Decision = id.parse().map_err(invalid)?;
+            if decision.node == BATCH_NODE {
+                return for_job(running, &decision, timeout).await;
+            }
+            for_decision(running, decision, timeout).await?
+        }
     };
     Ok(wire(&explanation))
+}
+
+/// The name of a prediction's model, even if that model was deleted.
+pub(super) async fn model_name(
+    running: &RunningNode,
+    decision: &Decision,
+    timeout: Duration,
+) -> Result<String, Status> {
+    let name_in = |state: &State| {
+        state.models.iter().find(|model| model.id == decision.model_id).map(|model| model.name.to_string())
+    };
+    if let Some(name) = name_in(&running.consensus.applied().state) {
+        return Ok(name);
+    }
+
+    // The upper half of a job's sequence number is the log index at which its run was planned.
+    let index = if decision.node == BATCH_NODE { decision.sequence >> 32 } else { decision.epoch.get() };
+    check_reached(running, index)?;
+    name_in(&state_at(running, LogIndex::new(index), timeout).await?).ok_or_else(|| {
+        error_status(&ExplainError::UnknownModel { model_id: decision.model_id, epoch: Epoch::new(index) })
+    })
+}
+
+/// A batch job does not route. Its ids have the job's `uid` instead of an epoch.
+async fn for_job(
+    running: &RunningNode,
+    decision: &Decision,
+    timeout: Duration,
+) -> Result<ExplanationWire, Status> {
+    let model = model_name(running, decision, timeout).await?;
+    let state = running.consensus.applied().state;
+    let job = all_of::<Job>(&state).find(|job| job.uid.get() == decision.epoch.get());
+    let job = job.map_or_else(|| "a deleted job".to_owned(), |job| format!("the job {}", job.key.name));
+    let says = format!("{job} made it, with the version of its run");
+    let step = ExplainStep { kind: "job".to_owned(), says, ..ExplainStep::default() };
+    Ok(ExplanationWire { model, steps: vec![step], ..ExplanationWire::default() })
+}
+
+fn check_reached(running: &RunningNode, epoch: u64) -> Result<(), Status> {
+    let applied = running.consensus.applied().index;
+    if epoch > applied.get() {
+        return Err(Status::not_found(format!(
+            "the id names revision {epoch}, but this node has only reached log index {applied}; try another \
+             node, or check whether the id is from another cluster"
+        )));
+    }
+    Ok(())
 }
 
 async fn for_decision(
@@ -45,15 +101,9 @@ async fn for_decision(
     decision: Decision,
     timeout: Duration,
 ) -> Result<Explanation, Status> {
-    let applied = running.consensus.applied();
     let epoch = decision.epoch.get();
-    if epoch > applied.index.get() {
-        return Err(Status::not_found(format!(
-            "the id names revision {epoch}, but this node has only reached log index {}; try another \
-             node, or check whether the id is from another cluster",
-            applied.index
-        )));
-    }
+    check_reached(running, epoch)?;
+    let applied = running.consensus.applied();
     // Most requests are about the current epoch, which needs no history.
     if let Ok(model) = model_of(&applied.state, &decision)
         && model.epoch() == epoch

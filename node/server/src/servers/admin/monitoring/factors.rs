@@ -24,6 +24,7 @@ use starling_serving::explanations::seed_of;
 use starling_serving::request_schema::declared;
 use tonic::Status;
 
+use super::logged_rows::{self, LoggedRow};
 use crate::servers::Node;
 use crate::servers::admin::{Caller, invalid};
 use crate::servers::errors::artifact_status;
@@ -47,37 +48,56 @@ pub(crate) async fn for_decision(
     let model = state.models.iter().find(|model| model.id == decision.model_id);
     let model = model.ok_or_else(|| Status::not_found("the model of this prediction was deleted"))?;
     caller.models.check_prediction(model.name.as_str())?;
-    let sql = format!(
-        "SELECT * FROM \"{}\" WHERE decision = '{decision}' AND outcome = 'OK' ORDER BY \"row\"",
-        model.name
-    );
-    let rows = running.inference_log.rows(model.name.as_str(), sql).await?;
 
-    // Only the label of the version is needed here, so no inputs are read.
-    let answered_by = rows.cases(Vec::new()).await?.versions.into_iter().next();
-    let label = answered_by.ok_or_else(|| {
+    let name = model.name.as_str();
+    let condition = format!("decision = '{decision}' AND outcome = 'OK'");
+    let found = Box::pin(running.inference_log.find_newest(name, condition, None, 1)).await?;
+    let rows = logged_rows::read(&node, name, &found.rows, true).await?;
+    let first = rows.first().ok_or_else(|| {
         Status::not_found(
             "this prediction is not in the inference log; only the predictions of a model with `capture` are logged",
         )
     })?;
-    let version = model.versions.values().find(|version| version.label.as_str() == label);
-    let version = version.ok_or_else(|| {
-        Status::not_found(format!(
-            "version {label} of model '{}', which made the prediction, was deleted",
-            model.name
-        ))
-    })?;
+    Box::pin(for_rows(&node, &state, first, None, request.top)).await
+}
 
-    let background = background_of(running, &state, model, version).await?;
-    let top = match request.top {
+/// Computes the SHAP values of `count` rows of a request from `first` on, or of all further rows. A `top` of 0 means
+/// as many factors as the model declares.
+pub(super) async fn for_rows(
+    node: &Node,
+    state: &State,
+    first: &LoggedRow,
+    count: Option<u32>,
+    top: u32,
+) -> Result<DecisionFactorsResponse, Status> {
+    if !first.is_ok {
+        return Err(Status::failed_precondition("a failed request has no SHAP values"));
+    }
+    let running = node.running()?;
+    let (model, version) = first.version(state)?;
+    let background = background_of(running, state, model, version).await?;
+    let top = match top {
         0 => background.factors.top,
         wanted => wanted.min(background.factors.top),
     };
-    let (requested, _) = rebuild_request(&rows, &state, model, version).await?;
-    let factors =
-        compute_factors(&node, model, version, background, requested, top as usize, seed_of(&decision))
-            .await?;
-    Ok(DecisionFactorsResponse { model: model.name.to_string(), version: label, factors: Some(factors) })
+
+    let LoggedRow { decision, row, time, .. } = first;
+    let limit = count.map(|count| format!(" LIMIT {count}")).unwrap_or_default();
+    let sql = format!(
+        "SELECT * FROM \"{}\" WHERE time = '{time}' AND decision = '{decision}' AND \"row\" >= {row} ORDER BY \"row\"{limit}",
+        model.name
+    );
+    let rows = running.inference_log.rows(model.name.as_str(), sql).await?;
+    let (requested, _) = rebuild_request(&rows, state, model, version).await?;
+
+    // Each row of a request has the seed of the row before it plus 1, as when it was served.
+    let seed = seed_of(decision).wrapping_add(u64::from(*row));
+    let factors = compute_factors(node, model, version, background, requested, top as usize, seed).await?;
+    Ok(DecisionFactorsResponse {
+        model: model.name.to_string(),
+        version: version.label.to_string(),
+        factors: Some(factors),
+    })
 }
 
 /// Computes each requested version's feature importance over a sample of the logged requests.
