@@ -102,7 +102,9 @@ class Released(unittest.TestCase):
             answer = lasting(listed(json.loads(node.run("get", kind, "-o", "json"))))
             then = lasting(expected[kind])
             self.assertEqual(without_new_fields(answer, then), then)
-        self.assertEqual(node.run("explain", expected["decision"]), expected["explain"].replace(" epoch ", " revision "))
+        # If the prediction was logged, its record comes first, and the routing is indented.
+        routing = node.run("explain", expected["decision"]).rpartition("\nrouting  ")[2].replace("\n" + " " * 9, "\n")
+        self.assertEqual(routing, expected["explain"].replace(" epoch ", " revision "))
         self.are_declared(node, expected)
         if "query" in expected:
             counts = "select version, count(*) as n from digits group by version order by version"

@@ -99,6 +99,9 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
         LogWork::Find { name, tables, pieces: segments, which, out } => {
             forget::find(&name, &tables, &segments, which, &out).await?
         }
+        LogWork::FindNewest { tables, which, row, limit, out } => {
+            Box::pin(forget::find_newest(&tables, which, row, limit, &out)).await?
+        }
         LogWork::TakeCases { rows, left_out, inputs, out } => {
             cases::take(&rows, left_out, &inputs, &out).await?
         }

@@ -377,6 +377,26 @@ class Writes(unittest.TestCase):
         self.assertEqual(error_for("search-rank"), error_for("search-absent"))
 
     @pytest.mark.long
+    def test_only_a_deployer_of_the_model_gets_the_record_of_a_prediction(self):
+        row = {"amount": 431, "age": 20, "payment_id": "p-audited"}
+        decision = node.post("/v1/models/fraud-card:predict", row, bearer(fraud))[1]["x-starling-decision"]
+        search = ["explain", "--model", "fraud-card", "--where", "kept.payment_id = 'p-audited'"]
+        self.assertIn("amount 431", node.attempt(*search, token=fraud).stdout)
+
+        viewer = create_token("auditor", "--role", "viewer")
+        done = node.attempt("explain", decision, token=viewer)
+        self.assertTrue(done.stdout.startswith("model fraud-card: version"), done)
+        self.assertRegex(done.stderr, r"\Anote: .*deployer.*\n\Z")
+        document = json.loads(node.attempt("explain", decision, "-o", "json", token=viewer).stdout)
+        self.assertEqual((document["model"], document["predictions"]), ("fraud-card", []))
+        self.assertEqual(node.attempt(*search, token=viewer).returncode, DENIED)
+
+        other = create_token("searcher", "--role", "deployer", "--team", "search")
+        for command in (search, ["explain", decision]):
+            done = node.attempt(*command, token=other)
+            self.assertEqual((done.returncode, done.stdout), (NOT_FOUND, ""), done.stderr)
+
+    @pytest.mark.long
     def test_an_admin_without_the_right_to_push_code_cannot_grant_it_or_set_env(self):
         token = create_token("no-code", "--role", "admin")
         stored = json.loads(node.run("get", "token", "no-code", "-o", "json"))

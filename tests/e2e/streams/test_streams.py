@@ -169,6 +169,8 @@ class Streams(unittest.TestCase):
         read = [json.loads(message.value()) for message in kafka.read("wider-scores", 40)]
         self.assertEqual({tuple(row) for row in read}, {("ID", "score")})
         self.assertEqual({row["score"] for row in read}, {1, 3})
+        [row] = json.loads(first.run("explain", "--model", "wider", "--where", "kept.id = 7", "-o", "json"))["predictions"]
+        self.assertIn(f"outputs  score {row['outputs']['score']:g}\n", first.run("explain", row["decision"]))
         # They were logged before their commit.
         self.assertEqual(first.query("SELECT count(DISTINCT kept.id) AS ids FROM wider"), [{"ids": 40}])
 

@@ -552,7 +552,7 @@ pub(super) async fn work(task: &LogWork) -> Result<u64, InferenceLogError> {
 }
 
 pub(super) async fn call_worker(task: &LogWork) -> Result<LogWorkReply, InferenceLogError> {
-    let is_query = matches!(task, LogWork::Query { .. });
+    let is_query = matches!(task, LogWork::Query { .. } | LogWork::FindNewest { .. });
     let _permit = if is_query { QUERY_PERMITS.acquire().await.ok() } else { None };
     let cap = is_query.then(|| query_pool_bytes() + QUERY_EXTRA_BYTES);
 

@@ -68,6 +68,17 @@ pub enum LogWork {
         /// File to which [`MatchedDecisions`] is written.
         out: PathBuf,
     },
+    /// Find the newest rows that match a condition.
+    FindNewest {
+        /// Paths of the model's tables.
+        tables: Vec<String>,
+        which: RowFilter,
+        /// Only rows at this position of their request.
+        row: Option<u32>,
+        limit: usize,
+        /// File to which [`super::NewestRows`] is written.
+        out: PathBuf,
+    },
     /// Delete rows from a table.
     Forget {
         /// Path of the table.
@@ -153,6 +164,7 @@ impl LogWork {
             Self::Quality(_) | Self::Drift { .. } | Self::Tidy { .. } => Priority::Background,
             Self::Query { .. }
             | Self::Find { .. }
+            | Self::FindNewest { .. }
             | Self::Forget { .. }
             | Self::ForgetPiece { .. }
             | Self::TakeCases { .. }
@@ -167,7 +179,7 @@ impl LogWork {
         match self {
             Self::Query { may_quote, .. } => *may_quote,
             Self::Quality(task) => task.request.is_waited_for,
-            Self::Find { .. } | Self::CompareDrift { .. } => true,
+            Self::Find { .. } | Self::FindNewest { .. } | Self::CompareDrift { .. } => true,
             Self::Write { .. }
             | Self::Drift { .. }
             | Self::Tidy { .. }

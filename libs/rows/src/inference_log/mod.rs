@@ -32,7 +32,7 @@ pub use condition::RowCondition;
 pub use requests::{
     InferenceLogRows, LoggedLabel, LoggedRequest, LoggedReward, LoggedValue, RankedRow, ShadowOutput,
 };
-pub use search::{FoundRequest, SearchResult, find, matches_in};
+pub use search::{FoundRequest, NewestMatches, SearchResult, find, find_newest, matches_in};
 
 #[cfg(test)]
 mod tests {

@@ -93,11 +93,7 @@ fn lines(response: &DecisionFactorsResponse) -> Vec<String> {
 fn for_row(row: &RowFactors) -> Vec<String> {
     let RowFactors { output, scale, base, factors, others, error, class, .. } = row;
     let sum = base + others + factors.iter().map(|factor| factor.value).sum::<f64>();
-    let on_scale = match scale.as_str() {
-        "logOdds" => " (log-odds)",
-        "score" => " (score)",
-        _ => "",
-    };
+    let on_scale = scale_suffix(scale);
     let input_rows = factors.iter().map(|factor| vec![factor.input.clone(), format!("{:+.4}", factor.value)]);
     let closing_rows = [("other inputs", *others), ("base value", *base)];
     let closing_rows = closing_rows.map(|(name, value)| vec![name.to_owned(), format!("{value:+.4}")]);
@@ -109,6 +105,15 @@ fn for_row(row: &RowFactors) -> Vec<String> {
     lines.extend(output::table_lines(&["input", "shap value"], input_rows.chain(closing_rows).collect()));
     lines.extend(error.map(|error| format!("each is exact to about {error:.4}")));
     lines
+}
+
+/// Follows the name of the explained output.
+pub(super) fn scale_suffix(scale: &str) -> &'static str {
+    match scale {
+        "logOdds" => " (log-odds)",
+        "score" => " (score)",
+        _ => "",
+    }
 }
 
 fn unlogged_inputs_note(inputs: &[String]) -> String {

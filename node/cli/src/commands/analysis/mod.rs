@@ -5,5 +5,6 @@ pub(crate) mod drift;
 pub(crate) mod explain;
 pub(crate) mod factors;
 pub(crate) mod feedback;
+mod prediction_record;
 pub(crate) mod quality;
 pub(crate) mod query;

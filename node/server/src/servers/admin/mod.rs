@@ -188,6 +188,7 @@ grpc_calls! {
         fn request_schema(RequestSchemaRequest) -> RequestSchemaResponse;
         fn call_remote(CallRemoteRequest) -> CallRemoteResponse;
         fn explain(ExplainRequest) -> Explanation;
+        fn explain_predictions(ExplainPredictionsRequest) -> ExplainPredictionsResponse;
         fn decision_factors(DecisionFactorsRequest) -> DecisionFactorsResponse;
         fn model_factors(ModelFactorsRequest) -> ModelFactorsResponse;
         fn factor_background(FactorBackgroundRequest) -> FactorBackgroundResponse;
@@ -387,6 +388,16 @@ impl AdminService {
             .await?;
         caller.models.check_prediction(&explained.model)?;
         Ok(explained)
+    }
+
+    async fn explain_predictions(
+        &self,
+        caller: Caller,
+        request: ExplainPredictionsRequest,
+    ) -> Result<ExplainPredictionsResponse> {
+        let timeout = self.node.settings.load_timeout;
+        let explained = Box::pin(monitoring::predictions::explain(self.node.clone(), request, caller));
+        self.on_control(timeout, explained).await
     }
 
     async fn decision_factors(

@@ -96,6 +96,7 @@ const METHODS: &[(&str, Role, &[&str])] = &[
             "Quality",
             "Drift",
             "Forget",
+            "ExplainPredictions",
             "DecisionFactors",
             "ModelFactors",
             "FactorBackground",
