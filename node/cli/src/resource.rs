@@ -43,6 +43,9 @@ pub struct DeleteArgs {
     /// Only check that the resource exists
     #[arg(long)]
     dry_run: bool,
+    /// Delete a model although its audited predictions are within their retention
+    #[arg(long)]
+    force: bool,
 }
 
 pub async fn resources(server: &str) -> Result<ResourcesClient<Channel>, CliError> {
@@ -53,8 +56,10 @@ pub async fn resources(server: &str) -> Result<ResourcesClient<Channel>, CliErro
 const ENV_WAIT: Duration = Duration::from_mins(10);
 
 pub async fn delete(server: &str, args: DeleteArgs) -> Result<(), CliError> {
-    let DeleteArgs { kind, name, dry_run } = args;
-    let Listing::Resources(kind) = kind else { return model::delete_model(server, name, dry_run).await };
+    let DeleteArgs { kind, name, dry_run, force } = args;
+    let Listing::Resources(kind) = kind else {
+        return model::delete_model(server, name, dry_run, force).await;
+    };
     let what = format!("{} {name}", kind_label(kind.name));
     let request = DeleteResourceRequest {
         kind: kind.name.to_owned(),

@@ -308,8 +308,6 @@ async fn join(
     let deployer = Arc::new(Deployer::new(node, starling_cli::packing::source_config::buckets()));
     let url = node_url(&ready_writer.addresses.rest, node.settings.insecure);
 
-    let resources = ResourceControllers::start(&cluster, &inference, registry, jobs, deployer, url)
-        .map_err(|error| error.to_string());
     let rollouts = RolloutTasks::start(&cluster, &inference, registry).map_err(|error| error.to_string());
     let config = feedback_config(&node.settings);
     let feedback = FeedbackHandle::start(&cluster, &feedback_service, counts, config, registry)
@@ -317,6 +315,10 @@ async fn join(
     let inference_log = feedback.clone().and_then(|feedback| {
         let config = inference_log_config(&node.settings);
         InferenceLog::start(&cluster, &inference, &feedback, &record_service, config, registry)
+            .map_err(|error| error.to_string())
+    });
+    let resources = inference_log.clone().and_then(|log| {
+        ResourceControllers::start(&cluster, &inference, log, registry, jobs, deployer, url)
             .map_err(|error| error.to_string())
     });
     match (resources, rollouts, feedback, inference_log) {

@@ -78,6 +78,23 @@ class FullDisk(unittest.TestCase):
         self.assertEqual(again.returncode, 0, again.stderr)
 
     @pytest.mark.long
+    def test_a_refused_push_counts_the_audited_versions(self):
+        node, _ = self.node_on_a_small_disk()
+        node.serve("large", "v1", large_model(0))
+        node.apply("Capture", "large", {"audit": "required", "retention": "400d"})
+
+        def is_logged():
+            node.post("/v1/models/large:predict", {"x": [1, 2]})
+            return "v1" in node.attempt("query", "SELECT version FROM large").stdout
+
+        eventually("a prediction is logged", is_logged)
+        pushes = (self.push(node, "large", number) for number in range(1, VERSIONS_MAX))
+        refused = next(pushed for pushed in pushes if pushed.returncode)
+        self.assertRegex(" ".join(refused.stderr.split()), "is full.*1 version has audited predictions.*400d.*--force")
+        node.run("model", "delete", "large", "--force")
+        self.assertEqual(self.push(node, "other", VERSIONS_MAX).returncode, 0)
+
+    @pytest.mark.long
     def test_copies_of_a_python_model_leave_the_reserve_free(self):
         for count, size in [(1, 24 << 20), (384, 64 << 10)]:
             with self.subTest(files=count):

@@ -1,11 +1,14 @@
 """Data goes when its retention or `forget` says so and no sooner, and callers cannot make it grow without a limit."""
 
+import datetime
 import fcntl
+import json
 import os
 import re
 import subprocess
 import tempfile
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
@@ -331,6 +334,112 @@ class Retention(unittest.TestCase):
         self.assertEqual(len({name for row in rows for name in row["parameters"]}), 1024)
         self.assertEqual((len(rows), rows[-1]["parameters"]["p0x0"]), (4, 7))
         self.assertIn("are not logged", node.run("logs", "--level", "warn"))
+
+
+class AuditedVersions(unittest.TestCase):
+    def setUp(self):
+        self.node = self.start()
+        self.file = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-audited-"))) / "sum.onnx"
+        self.file.write_bytes(sum_of("x"))
+
+    def start(self, *flags):
+        node = Node("--record-interval", "1s", *flags)
+        self.addCleanup(node.stop)
+        return node
+
+    def serve(self, label):
+        self.node.serve("m", label, self.file)
+
+    def audit_v1(self, predicting_node, **capture):
+        """v1 makes the only prediction. Then v2, v3 and v4 take over in turn, so that nothing else needs it."""
+        self.serve("v1")
+        self.node.apply("Capture", "m", {"audit": "required", **capture})
+
+        def is_logged():
+            predicting_node.post("/v1/models/m:predict", {"x": 1})
+            return "v1" in predicting_node.attempt("query", "SELECT version FROM m WHERE outcome = 'OK'").stdout
+
+        eventually("a prediction is logged", is_logged)
+        for label in ("v2", "v3", "v4"):
+            self.serve(label)
+
+    def labels(self):
+        return [version["label"] for version in json.loads(self.node.run("get", "versions", "m", "-o", "json"))]
+
+    def refusal(self, *command):
+        done = self.node.attempt(*command)
+        self.assertEqual(done.returncode, 5, done.stdout + done.stderr)
+        return " ".join(done.stderr.split())
+
+    def wait_for_status(self, text):
+        eventually(f"the status has '{text}'", lambda: text in self.node.run("get", "keepVersions", "m", "-o", "json"))
+
+    def test_only_force_deletes_a_version_or_its_model(self):
+        self.audit_v1(self.node, retention="400d")
+        [row] = self.node.query("SELECT max(time) AS newest FROM m")
+        expiry = datetime.datetime.fromisoformat(row["newest"]) + datetime.timedelta(days=400)
+        for command in [("model", "delete", "m", "--version", "v1"), ("model", "delete", "m"), ("delete", "model/m")]:
+            self.assertRegex(self.refusal(*command), f"until {expiry:%Y-%m-%dT%H:%M:%S}Z.*`--force`$")
+        self.assertNotIn("--force", self.refusal("model", "delete", "m", "--version", "v4"))
+        self.node.run("model", "delete", "m", "--version", "v2")
+
+        self.node.apply("Capture", "m", {"audit": "required"})
+        self.assertIn("no retention", self.refusal("model", "delete", "m", "--version", "v1"))
+        self.node.run("model", "delete", "m", "--version", "v1", "--force")
+        self.assertEqual(self.labels(), ["v3", "v4"])
+        self.node.run("delete", "model/m")
+
+    @pytest.mark.long
+    def test_keep_versions_deletes_a_version_once_its_rows_have_expired(self):
+        self.audit_v1(self.node, retention="400d")
+        self.node.apply("Model", "m", {"keepVersions": 2})
+        self.wait_for_status("v1 is audited until")
+        self.assertEqual(self.labels(), ["v1", "v3", "v4"])
+        self.node.apply("Capture", "m", {"audit": "required", "retention": "1s"})
+        eventually("v1 is deleted", lambda: self.labels() == ["v3", "v4"])
+
+    @pytest.mark.long
+    def test_without_a_retention_keep_versions_deletes_and_says_so(self):
+        self.audit_v1(self.node)
+        self.node.apply("Model", "m", {"keepVersions": 2})
+        eventually("v1 is deleted", lambda: self.labels() == ["v3", "v4"])
+        self.wait_for_status("audited predictions are deleted too")
+
+    @pytest.mark.long
+    def test_versions_stay_while_a_node_with_rows_is_down(self):
+        self.start("--join", self.node.peer)
+        third = self.start("--join", self.node.peer)
+        eventually("all nodes vote", lambda: self.node.run("get", "nodes").count(" voter ") == 2)
+        self.audit_v1(third, retention="400d")
+        node_id = third.node_id()
+        third.kill()
+        refusal = self.refusal("model", "delete", "m", "--version", "v2")
+        self.assertRegex(refusal, f"may have audited predictions.*node {node_id}.*`--force`$")
+        self.node.apply("Model", "m", {"keepVersions": 2})
+        self.wait_for_status("v2 is perhaps audited")
+        self.assertEqual(self.labels(), ["v1", "v2", "v3", "v4"])
+
+        # Rows that are lost for good keep no version.
+        self.node.run("node", "remove", node_id, "--yes")
+        self.assertEqual(self.node.attempt("model", "delete", "m", "--version", "v3").stderr, "")
+
+    @pytest.mark.long
+    def test_a_push_at_the_limit_of_versions_counts_the_audited_ones(self):
+        self.audit_v1(self.node, retention="400d")
+        labels = [f"v{number}" for number in range(5, 1001)]
+        specs = [{"versions": {label: {"artifact": self.file} for label in labels[part::40]}} for part in range(40)]
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(lambda spec: self.node.apply("Model", "m", spec), specs))
+        advice = "1 version has audited predictions, so shorten `capture.retention`.*--force"
+        for command in [("model", "push"), ("release", "--threads", "2", "--again")]:
+            refused = self.node.attempt(*command, "m", self.file)
+            self.assertRegex(" ".join(refused.stderr.split()), f"limited to 1000; {advice}")
+        findings = json.loads(self.node.attempt("status", "-o", "json").stdout)["findings"]
+        [finding] = [finding for finding in findings if finding["signal"] == "limitNear"]
+        self.assertRegex(finding["why"], "audited predictions, so shorten `capture.retention`.*--force")
+
+        self.node.run("model", "delete", "m", "--version", "v1", "--force")
+        self.node.run("model", "push", "m", self.file, "--no-wait")
 
 
 if __name__ == "__main__":

@@ -226,7 +226,7 @@ class ValuesAgree(unittest.TestCase):
         for check in (self.check_log, self.check_references, self.check_label_tables, self.check_feedback):
             with self.subTest(check.__name__, seed=seed):
                 check()
-        node.run("model", "delete", self.model)
+        node.run("model", "delete", self.model, "--force")
         self.check_function(f"f{seed}")
 
     def check_predictions(self, expected):

@@ -7,6 +7,7 @@ use starling_connectors::contacts::NotificationDispatcher;
 use starling_connectors::lookups::Lookups;
 use starling_jobs::{JobController, JobRunner, JobsConfig};
 use starling_monitoring::alerts::AlertController;
+use starling_monitoring::inference_log::InferenceLog;
 use starling_monitoring::quality::monitor::QualityMonitor;
 use starling_monitoring::scaling::ScaleController;
 use starling_raft::cluster_node::ClusterNode;
@@ -33,6 +34,7 @@ impl ResourceControllers {
     pub fn start(
         cluster: &ClusterNode,
         inference: &Inference,
+        inference_log: InferenceLog,
         registry: &prometheus::Registry,
         jobs: JobsConfig,
         deploy: Arc<dyn Deploy>,
@@ -63,7 +65,7 @@ impl ResourceControllers {
         let task_owner = Arc::clone(&automations);
         tasks.supervise("automations", move || controller::run(consensus.clone(), Arc::clone(&task_owner)));
         let consensus = cluster.consensus.clone();
-        let retention_controller = Arc::new(RetentionController::new(cluster, inference));
+        let retention_controller = Arc::new(RetentionController::new(cluster, inference, inference_log));
         tasks.supervise("old versions", move || {
             controller::run(consensus.clone(), Arc::clone(&retention_controller))
         });

@@ -9,6 +9,8 @@ use starling_domain::{
     Command, ModelCommand, ModelName, Ordinal, Principal, RequestId, Resource, ResourceCommand, State,
     VersionRef,
 };
+use starling_monitoring::inference_log::InferenceLog;
+use starling_monitoring::inference_log::audited::AuditRule;
 use starling_raft::cluster_node::ClusterNode;
 use starling_raft::consensus::Consensus;
 use starling_raft::peers::Peers;
@@ -23,7 +25,8 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::VersionRetention;
-use super::needs::{Uses, old_versions};
+use super::audit_checks::{AuditChecks, AuditVerdict};
+use super::needs::{KeepReason, Uses, old_versions};
 
 /// A round deletes for this long at most, and leaves the rest to the next one.
 const DELETING_TIME_MAX: Duration = Duration::from_secs(3);
@@ -35,20 +38,24 @@ pub(crate) struct RetentionController {
     consensus: Consensus,
     peers: Peers,
     readiness: watch::Receiver<Arc<ReadinessView>>,
+    audits: AuditChecks,
 }
 
 enum NextStep {
     Delete(ModelName, Ordinal),
+    /// The inference log is being searched for audited predictions.
+    Wait,
     /// Nothing is to be deleted. Contains the resource's new status, as JSON.
     Done(String),
 }
 
 impl RetentionController {
-    pub(crate) fn new(cluster: &ClusterNode, inference: &Inference) -> Self {
+    pub(crate) fn new(cluster: &ClusterNode, inference: &Inference, inference_log: InferenceLog) -> Self {
         Self {
             consensus: cluster.consensus.clone(),
             peers: cluster.peers.clone(),
             readiness: inference.watch_readiness(),
+            audits: AuditChecks::new(inference_log),
         }
     }
 
@@ -75,7 +82,13 @@ impl RetentionController {
 impl Controller for RetentionController {
     const INTERVAL: Duration = Duration::from_secs(10);
 
+    async fn wakeup(&self) {
+        self.audits.finished.notified().await;
+    }
+
     async fn reconcile(&self, state: &Arc<State>) -> Vec<ResourceCommand> {
+        self.audits.start_round();
+
         // Catch up with the Raft log first. A new leader may not yet know of a job that needs an old version.
         if all_of::<VersionRetention>(state).next().is_none()
             || self.consensus.linearize(PROPOSE_TIMEOUT).await.is_err()
@@ -101,12 +114,13 @@ impl Controller for RetentionController {
 
                 let Some(resource) = state.resources.get(key) else { break };
 
-                match next_step(&state, resource, &uses, &view) {
+                match next_step(&state, resource, &uses, &view, &self.audits) {
                     NextStep::Delete(model, ordinal) => {
                         if started.elapsed() < DELETING_TIME_MAX && self.delete(model, ordinal).await {
                             continue;
                         }
                     }
+                    NextStep::Wait => {}
                     NextStep::Done(status) => statuses.extend(status_update(resource, status)),
                 }
 
@@ -119,7 +133,13 @@ impl Controller for RetentionController {
 }
 
 /// Chooses the oldest version that may be deleted. If there is none, lists why the old versions stay.
-fn next_step(state: &State, resource: &Resource, uses: &Uses, view: &ReadinessView) -> NextStep {
+fn next_step(
+    state: &State,
+    resource: &Resource,
+    uses: &Uses,
+    view: &ReadinessView,
+    audits: &AuditChecks,
+) -> NextStep {
     let model = state.models.get(resource.key.name.as_str());
     let Some((model, rule)) = model.zip(spec_of::<VersionRetention>(resource)) else {
         return NextStep::Done(json!({ "state": "waiting", "reason": "there is no such model" }).to_string());
@@ -130,11 +150,24 @@ fn next_step(state: &State, resource: &Resource, uses: &Uses, view: &ReadinessVi
         let id = VersionId { model_id: model.id, ordinal };
         wanted.contains(&ordinal) || view.nodes().any(|node| view.has(node, id) || view.is_loading(node, id))
     };
+    let audit = AuditRule::from_state(state, model.name.as_str());
+    // Without a retention, audited predictions would keep every version for good.
+    let binding_audit = audit.filter(|audit| audit.retention.is_some());
+
     let mut reasons = Vec::new();
+    let mut audited = 0_usize;
     for (version, keep_reason) in old_versions(state, model, &rule, uses, is_loaded) {
-        let Some(keep_reason) = keep_reason else {
-            return NextStep::Delete(model.name.clone(), version.ordinal);
+        let verdict = match (keep_reason, binding_audit) {
+            (Some(keep_reason), _) => AuditVerdict::Keep(keep_reason),
+            (None, Some(audit)) => audits.verdict(model, audit, version.ordinal),
+            (None, None) => AuditVerdict::Delete,
         };
+        let keep_reason = match verdict {
+            AuditVerdict::Keep(keep_reason) => keep_reason,
+            AuditVerdict::Delete => return NextStep::Delete(model.name.clone(), version.ordinal),
+            AuditVerdict::Pending => return NextStep::Wait,
+        };
+        audited += usize::from(matches!(keep_reason, KeepReason::Audited(_)));
         // The reason is cut to 200 characters, to keep the status small.
         reasons.push(format!("{} is {:.200}", version.label, keep_reason.to_string()));
     }
@@ -142,5 +175,15 @@ fn next_step(state: &State, resource: &Resource, uses: &Uses, view: &ReadinessVi
         let more = reasons.split_off(NAMED_MAX).len();
         reasons.push(format!("and {more} more stay"));
     }
-    NextStep::Done(json!({ "state": "ready", "reason": reasons.join("; ") }).to_string())
+    if audit.is_some() && binding_audit.is_none() {
+        reasons.push(
+            "versions with audited predictions are deleted too, until `capture` has a `retention`".to_owned(),
+        );
+    }
+
+    let mut status = json!({ "state": "ready", "reason": reasons.join("; ") });
+    if audited > 0 {
+        status["audited"] = json!(audited);
+    }
+    NextStep::Done(status.to_string())
 }

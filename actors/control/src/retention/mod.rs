@@ -1,6 +1,8 @@
 //! `kind: VersionRetention`, which holds the `keepVersions` of a model: the leader deletes older versions that nothing
-//! needs. `needs` decides which those are, and `controller` deletes them.
+//! needs. `needs` decides which those are, `audit_checks` spares those with audited predictions, and `controller`
+//! deletes the rest.
 
+mod audit_checks;
 mod controller;
 mod needs;
 #[cfg(test)]

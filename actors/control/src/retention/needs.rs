@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use starling_domain::{Model, Ordinal, State, Version, VersionLabel, VersionRef};
 use starling_jobs::Job;
 use starling_jobs::start::resumable;
@@ -27,6 +28,10 @@ pub(super) enum KeepReason {
     Loaded,
     /// No other version has this input. If the version were deleted, requests that still send it would be refused.
     Field(String),
+    /// The version has audited predictions until this time.
+    Audited(Timestamp),
+    /// The inference log cannot be read, for this reason.
+    MaybeAudited(String),
 }
 
 impl fmt::Display for KeepReason {
@@ -40,6 +45,8 @@ impl fmt::Display for KeepReason {
             Self::Manifest => write!(f, "in the manifest"),
             Self::Loaded => write!(f, "loaded"),
             Self::Field(name) => write!(f, "the last one that takes '{name}'"),
+            Self::Audited(expiry) => write!(f, "audited until {expiry:.0}"),
+            Self::MaybeAudited(reason) => write!(f, "perhaps audited ({reason})"),
         }
     }
 }

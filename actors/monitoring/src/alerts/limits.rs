@@ -5,22 +5,24 @@ use starling_domain::members::MEMBERS_MAX;
 use starling_domain::models::{MODELS_MAX, VERSIONS_PER_MODEL_MAX};
 use starling_domain::resources::{DETAILS_FOR_STARTS_MAX, DOCUMENTS_BYTES_MAX, RESOURCES_MAX};
 use starling_raft::gossip::RUNNING_NODES_DESIGNED_FOR;
+use starling_resources::all_named;
 use starling_resources::signals::ObjectRef;
 
 use super::Problem;
+use crate::inference_log::audited::AuditRule;
 
 /// A limit is reported once this percentage of it is used.
 const NEAR_PERCENT: usize = 80;
 
-struct Limit {
+struct Limit<'a> {
     used: usize,
     max: usize,
     what: &'static str,
     /// Explains what is refused at the limit, and what to do.
-    advice: &'static str,
+    advice: &'a str,
 }
 
-impl Limit {
+impl Limit<'_> {
     fn finding(&self, subject: ObjectRef, command: &str) -> Option<Problem> {
         let Self { used, max, what, advice } = *self;
         (used * 100 >= max * NEAR_PERCENT).then(|| {
@@ -90,8 +92,12 @@ pub(super) fn findings(state: &State, running: usize) -> Vec<Problem> {
         ),
     ];
 
-    let model_findings = state.models.iter().filter_map(|model| {
-        let advice = "more are refused, so set `keepVersions` in its manifest, or delete old ones";
+    let crowded = state
+        .models
+        .iter()
+        .filter(|model| model.versions.len() * 100 >= VERSIONS_PER_MODEL_MAX * NEAR_PERCENT);
+    let model_findings = crowded.filter_map(|model| {
+        let advice = &advice_on_versions(state, model.name.as_str());
         let limit =
             Limit { used: model.versions.len(), max: VERSIONS_PER_MODEL_MAX, what: "versions", advice };
         limit.finding(ObjectRef::model(model.name.as_str()), &format!("starling get versions {}", model.name))
@@ -101,6 +107,17 @@ pub(super) fn findings(state: &State, running: usize) -> Vec<Problem> {
         .filter_map(|(limit, command)| limit.finding(ObjectRef::Cluster, command))
         .chain(model_findings)
         .collect()
+}
+
+fn advice_on_versions(state: &State, model: &str) -> String {
+    let advice = "more are refused, so set `keepVersions` in its manifest, or delete old ones";
+    let Some(rule) = AuditRule::from_state(state, model) else { return advice.to_owned() };
+    // The controller of `keepVersions` counts the versions that only their audited predictions keep.
+    let resource = all_named(state, "VersionRetention").find(|resource| resource.key.name.as_str() == model);
+    let status =
+        resource.and_then(|it| serde_json::from_str::<serde_json::Value>(it.status.as_deref()?).ok());
+    let count = status.and_then(|status| usize::try_from(status["audited"].as_u64()?).ok());
+    format!("{advice}; {}", rule.advice(count))
 }
 
 #[cfg(test)]

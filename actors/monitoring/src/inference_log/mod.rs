@@ -6,6 +6,7 @@
 //! request ──► logger ──► journal ──► files ──► starling record-work ──► Delta tables ──► SQL
 //! ```
 
+pub mod audited;
 mod background_sampler;
 mod backgrounds;
 pub mod batch_entries;

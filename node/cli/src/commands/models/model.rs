@@ -135,6 +135,9 @@ pub struct DeleteModelArgs {
     /// Delete only this version, by label or number. It must not be in the route
     #[arg(long)]
     version: Option<String>,
+    /// Delete although audited predictions are within their retention. Their factors can no longer be computed
+    #[arg(long)]
+    force: bool,
 }
 
 pub async fn run(server: &str, command: ModelSubcommand) -> Result<(), CliError> {
@@ -354,9 +357,9 @@ pub async fn print_traffic_hint(
 }
 
 /// Deletes a model with all its versions, for `starling delete model`.
-pub async fn delete_model(server: &str, model: String, dry_run: bool) -> Result<(), CliError> {
+pub async fn delete_model(server: &str, model: String, dry_run: bool, force: bool) -> Result<(), CliError> {
     if !dry_run {
-        return delete(server, DeleteModelArgs { model, version: None }).await;
+        return delete(server, DeleteModelArgs { model, version: None, force }).await;
     }
     let request = ListRequest { model: model.clone(), ..Default::default() };
     // This call only checks that the model exists.
@@ -366,14 +369,13 @@ pub async fn delete_model(server: &str, model: String, dry_run: bool) -> Result<
 
 async fn delete(server: &str, args: DeleteModelArgs) -> Result<(), CliError> {
     let mut client = admin(server).await?;
-    let DeleteModelArgs { model, version } = args;
+    let DeleteModelArgs { model, version, force } = args;
     let request_id = new_request_id();
     let Some(version) = version else {
-        client.delete_model(DeleteModelRequest { model: model.clone(), request_id, force: false }).await?;
+        client.delete_model(DeleteModelRequest { model: model.clone(), request_id, force }).await?;
         return output::print_done(&format!("{model} is deleted"));
     };
-    let request =
-        DeleteVersionRequest { model: model.clone(), version: version.clone(), request_id, force: false };
+    let request = DeleteVersionRequest { model: model.clone(), version: version.clone(), request_id, force };
     client.delete_version(request).await?;
     output::print_done(&format!("{model} {version} is deleted"))
 }

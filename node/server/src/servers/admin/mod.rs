@@ -48,7 +48,7 @@ use self::monitoring::{
 use self::release_checks::new_inputs;
 use self::streams::ResponseStream;
 pub use self::versions::deployer::Deployer;
-use self::versions::{inspect, model_sample, pull, push};
+use self::versions::{audited, inspect, model_sample, pull, push};
 use super::Node;
 use super::auth::auth_context::{AuthContext, ModelPatterns};
 use super::auth::code_permission::CodePermission;
@@ -251,15 +251,23 @@ impl AdminService {
     }
 
     async fn delete_model(&self, caller: Caller, request: DeleteModelRequest) -> Result<WriteResponse> {
-        let write = writes::delete_model(request)?;
-        self.write(caller, write).await
+        let force = request.force;
+        self.delete(caller, writes::delete_model(request)?, force).await
     }
 
     async fn delete_version(&self, caller: Caller, request: DeleteVersionRequest) -> Result<WriteResponse> {
+        let force = request.force;
+        self.delete(caller, writes::delete_version(request)?, force).await
+    }
+
+    /// Deletes a model or a version. `force` deletes audited ones too.
+    async fn delete(&self, caller: Caller, write: writes::AdminWrite, force: bool) -> Result<WriteResponse> {
         let node = self.node.clone();
-        let write = writes::delete_version(request)?;
         self.on_control(self.write_timeout(&caller), async move {
             new_inputs::check_deletion(node.running()?, &caller, &write.command).await?;
+            if !force {
+                audited::check_deletion(node.running()?, &caller, &write).await?;
+            }
             writes::propose(&node, &caller, write).await
         })
         .await

@@ -304,7 +304,7 @@ fn has_failed_again(initial_view: &ReadinessView, now: &ReadinessView, node: Nod
 }
 
 /// Reads the state linearizably. Without a quorum, returns the local state; the later proposal then reports the error.
-async fn current_state(running: &RunningNode, caller: &Caller) -> Arc<State> {
+pub(in crate::servers::admin) async fn current_state(running: &RunningNode, caller: &Caller) -> Arc<State> {
     if running.consensus.status().has_quorum
         && let Ok(applied) = running.consensus.linearize(caller.timeout / 2).await
     {

@@ -18,6 +18,7 @@ use super::{Caller, check_name_is_free, check_new_versions, commands, invalid, l
 use crate::servers::Node;
 use crate::servers::admin::release_checks::new_inputs::{self, CallerChanges};
 use crate::servers::admin::release_checks::signature_compatibility::advice_on_outputs;
+use crate::servers::admin::versions::audited;
 use crate::servers::errors::propose_status;
 
 /// Returns the warnings that starting the rollout would give, or the error with which it would be refused.
@@ -34,7 +35,10 @@ pub(super) async fn check(
     let label: VersionLabel =
         starling_api::rollout_text::candidate_of(&wire_spec).unwrap_or_default().parse().map_err(invalid)?;
     let signature = serde_json::from_str(&request.signature).map_err(invalid)?;
-    make_ready(&mut state, &wire_spec.model.parse().map_err(invalid)?, &label, signature, request)?;
+    let model = wire_spec.model.parse().map_err(invalid)?;
+    if let Err(status) = make_ready(&mut state, &model, &label, signature, request) {
+        return Err(audited::advise_at_limit(running, &wire_spec.model, status).await);
+    }
 
     if let Some(model) = state.models.get(&wire_spec.model)
         && let Some(live) = model.version(&wire_spec.from.parse().map_err(invalid)?)

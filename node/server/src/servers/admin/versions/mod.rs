@@ -1,5 +1,6 @@
 //! Pushes, inspects and downloads versions.
 
+pub(crate) mod audited;
 pub(crate) mod deployer;
 pub(crate) mod inspect;
 pub(crate) mod model_sample;

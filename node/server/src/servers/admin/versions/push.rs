@@ -33,7 +33,7 @@ use starling_serving::request_schema::{declared, inherited_contract};
 use tonic::Status;
 use uuid::Uuid;
 
-use super::pushed_kind;
+use super::{audited, pushed_kind};
 use crate::servers::Node;
 use crate::servers::admin::release_checks::signature_compatibility::live;
 use crate::servers::admin::{Caller, invalid, request_id};
@@ -94,14 +94,18 @@ pub(super) async fn receive_artifact(
             "notes need all nodes to be upgraded; push without them until then",
         ));
     }
-    let mut upload = node
-        .running()?
-        .artifacts
-        .upload(announced.size_bytes)
-        .await
-        .map_err(|error| artifact_status(&error))?;
-    receive(&mut upload, parts, announced.size_bytes).await?;
-    Ok((announced, upload))
+
+    let running = node.running()?;
+    let received = async {
+        let mut upload =
+            running.artifacts.upload(announced.size_bytes).await.map_err(|error| artifact_status(&error))?;
+        receive(&mut upload, parts, announced.size_bytes).await.map(|()| upload)
+    };
+    let received = received.await;
+    match received {
+        Ok(upload) => Ok((announced, upload)),
+        Err(status) => Err(audited::advise(running, announced.model.as_str(), status).await),
+    }
 }
 
 pub(crate) async fn push(
@@ -510,10 +514,15 @@ async fn register(
     };
 
     let consensus = &running.consensus;
-    let accepted = consensus
+    let accepted = match consensus
         .propose(&caller.principal, request_id, Command::Model(register), caller.timeout)
         .await
-        .map_err(|error| propose_status(&error))?;
+    {
+        Ok(accepted) => accepted,
+        Err(error) => {
+            return Err(audited::advise_at_limit(running, model.as_str(), propose_status(&error)).await);
+        }
+    };
     let applied = consensus
         .wait_applied(accepted.log_index, caller.timeout)
         .await
