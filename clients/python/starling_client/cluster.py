@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote, urlencode
 
-from . import arrow_data, frames, inspection, reports
+from . import arrow_data, frames, inspection, reports, sample_notes
 from .alignment import HALVED, NUMBERED_ROWS, ROWS_MAX, aligned
 from .binary import Binary, flags, show
 from .errors import InvalidRequest, NotFound, StarlingError, TooLarge
@@ -92,6 +92,8 @@ class Cluster:
         monitor: Any = False,
         requirements: Iterable[str] | None = None,
         code: "Iterable[str | os.PathLike[str]] | None" = None,
+        threshold: float | None = None,
+        notes: Mapping[str, object] | None = None,
         **options: Any,
     ) -> Version:
         """Uploads an object, or a path or source as `starling model push` takes it, and waits until it is ready.
@@ -102,7 +104,11 @@ class Cluster:
 
         A PyTorch network is converted to ONNX unless `engine="python"`. A list in `classes` adds the output `label`.
         `predict` returns the outputs in `json_outputs` as lists and dicts, and not as strings of JSON.
+
+        With `threshold=0.3`, `label` is the second class if its score is at least 0.3. `notes` are kept with the
+        version for good, together with the git commit and the sample's hash.
         """
+        options |= {"threshold": threshold, "notes": notes}
         return self._upload(["model", "push"], name, model, sample, monitor, requirements, code, options)
 
     def release(
@@ -114,6 +120,8 @@ class Cluster:
         monitor: Any = False,
         requirements: Iterable[str] | None = None,
         code: "Iterable[str | os.PathLike[str]] | None" = None,
+        threshold: float | None = None,
+        notes: Mapping[str, object] | None = None,
         canary: float | None = None,
         **options: Any,
     ) -> Version:
@@ -121,6 +129,7 @@ class Cluster:
 
         `canary=10` gives the version 10% of the traffic until `promote` or `rollback`.
         """
+        options |= {"threshold": threshold, "notes": notes}
         with tempfile.TemporaryDirectory(prefix="starling-") as folder:
             if canary is not None:
                 if options.get("template") or options.get("wait"):
@@ -278,6 +287,18 @@ class Cluster:
             warnings.warn(note, stacklevel=2)
         return reports.drift(report)
 
+    def explain(
+        self, decision: str | None = None, *, model: str | None = None, where: str | None = None, **options: Any
+    ) -> Any:
+        """The record of a prediction, as the JSON of `starling explain`. Keywords are its flags, such as `row`.
+
+        Give a prediction id, or a model and a condition in SQL. `predictions` lists up to 20 logged rows, the newest
+        first, each with its label, its factors and its version's provenance.
+        """
+        if (decision is None) == (model is None) or decision is not None and where is not None:
+            raise InvalidRequest("give either a prediction id, or `model` and `where`")
+        return self._json("explain", *filter(None, [decision]), model=model, where=where, **options)
+
     def command(self, *arguments: object, **options: Any) -> str:
         """Runs any command of `starling` on this cluster, and returns what it prints."""
         return self._program().run([*arguments, *flags(options)])
@@ -342,9 +363,12 @@ class Cluster:
         code: Any,
         options: dict[str, Any],
     ) -> Version:
-        from . import saving
+        from . import saving, thresholds
         from .chains import is_path
 
+        model, threshold = thresholds.split(model, options.pop("threshold"))
+        if notes := options.pop("notes"):
+            options["note"] = [f"{name}={'' if text is None else text}" for name, text in notes.items()]
         if not isinstance(names := options.get("json_outputs"), str | None):
             options["json_outputs"] = ",".join(names) or None
         paths = model if type(model) is list and model else [model]
@@ -371,6 +395,12 @@ class Cluster:
                 options = {"sample": sample if is_path(sample) else folder / "sample.json", **options}
                 if not is_path(sample):
                     saving.write_sample(sample, folder / "sample.json")
+            if sample is not None and not is_path(sample):
+                options["automatic_note"] = sample_notes.describe(sample)
+            if threshold is not None and saved:
+                thresholds.add_to_saved(folder, saved, paths[-1], threshold)
+            elif threshold is not None:
+                paths = thresholds.add_to_paths(paths, options, threshold)
             if (table := reference_file(table, temporary, saved)) and saved:
                 saved.check_monitoring()
             shows_all = options.get("wait") or options.get("dry_run")

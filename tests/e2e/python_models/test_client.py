@@ -5,6 +5,7 @@ import collections
 import contextlib
 import datetime
 import decimal
+import hashlib
 import importlib
 import io
 import json
@@ -39,7 +40,7 @@ from sklearn.compose import make_column_transformer
 from sklearn.feature_extraction import DictVectorizer
 from sklearn.feature_extraction.text import TfidfVectorizer
 from sklearn.impute import SimpleImputer
-from sklearn.linear_model import LogisticRegression, Ridge
+from sklearn.linear_model import LogisticRegression, Ridge, RidgeClassifier
 from sklearn.metrics import recall_score, roc_auc_score
 from sklearn.model_selection import GridSearchCV, train_test_split
 from sklearn.pipeline import make_pipeline
@@ -561,6 +562,66 @@ class Client(unittest.TestCase):
         self.assertRaises(starling.PermissionDenied, viewer.command, "model", "delete", "sums")
         sealed.stop()
         self.assertRaises(starling.Unavailable, own.predict, "sums", np.ones((2, 2)))
+
+
+class Thresholds(unittest.TestCase):
+    rows = pd.DataFrame(np.random.default_rng(3).normal(size=(300, 2)), columns=["a", "b"])
+    truth = np.where(rows.a + np.random.default_rng(4).normal(size=300) > 0, "yes", "no")
+    model = LogisticRegression().fit(rows, truth)
+    is_positive = model.predict_proba(rows)[:, 1] >= 0.3
+
+    def test_a_threshold_decides_the_label_and_the_record_has_the_notes(self):
+        version = cluster.push("cut", self.model, sample=self.rows, threshold=0.3, notes={"run": 7}, monitor=True)
+        self.assertIn("equal to the training predictions", version.engine)
+        found = cluster.predict("cut", self.rows)
+        self.assertEqual(found.label.tolist(), np.where(self.is_positive, "yes", "no").tolist())
+        self.assertNotEqual(found.label.tolist(), self.model.predict(self.rows).tolist())
+
+        [record] = cluster.explain(found.starling_decision[0], row=5)["predictions"]
+        self.assertEqual(record["outputs"]["label"], found.label[5])
+        digest = hashlib.sha256(pd.util.hash_pandas_object(self.rows).to_numpy()).hexdigest()
+        expected = {"run": "7", "sample.rows": "300", "sample.sha256": digest}
+        self.assertLessEqual(expected.items(), record["provenance"]["notes"].items())
+        self.assertEqual(cluster.explain(model="cut", where='"row" = 5')["predictions"], [record])
+        self.assertRaises(starling.StarlingError, cluster.explain, model="cut", where='"row" = 300')
+        self.assertRaises(starling.InvalidRequest, cluster.explain)
+
+    @pytest.mark.long
+    def test_a_threshold_follows_a_list_a_path_and_a_function(self):
+        model = self.model
+        (file := folder / "cut.pkl").write_bytes(pickle.dumps(model))
+        for name, pushed, options, classes in [
+            ("cut-list", [model, "threshold=0.3"], {"engine": "python"}, ["no", "yes"]),
+            ("cut-path", file, {"threshold": 0.3}, ["no", "yes"]),
+            ("cut-function", lambda rows: model.predict_proba(rows)[:, 1], {"threshold": 0.3}, [0, 1]),
+        ]:
+            with self.subTest(name):
+                cluster.release(name, pushed, sample=self.rows, **options)
+                expected = np.take(classes, self.is_positive.astype(int))
+                self.assertEqual(cluster.predict(name, self.rows).label.tolist(), expected.tolist())
+
+    @pytest.mark.long
+    def test_a_threshold_needs_a_number_and_one_score(self):
+        three_classes = LogisticRegression().fit(self.rows, np.arange(300) % 3)
+        for model, threshold, reason in [
+            (three_classes, 0.3, "needs a model that gives one score"),
+            (RidgeClassifier().fit(self.rows, self.truth), 0.3, "needs a model that gives one score"),
+            (self.model, "high", "must be a number"),
+            ([self.model, "threshold=high"], None, "needs a number"),
+            ([self.model, "threshold=0.3"], 0.4, "leave `threshold=` out"),
+            ([StandardScaler(), "net.onnx"], 0.3, "cannot follow a network"),
+        ]:
+            with self.subTest(reason), self.assertRaisesRegex(starling.InvalidRequest, reason):
+                cluster.push("refused", model, sample=self.rows, threshold=threshold)
+
+    def test_a_sample_is_hashed_by_its_values_or_not_at_all(self):
+        describe = starling.sample_notes.describe
+        array = self.rows.to_numpy()
+        digest = hashlib.sha256(array.tobytes()).hexdigest()
+        self.assertEqual(describe(array), {"sample.rows": "300", "sample.sha256": digest})
+        texts = [describe([f"text {number}" for number in range(count)])["sample.sha256"] for count in (5, 5, 6)]
+        self.assertEqual((texts[0], len(set(texts))), (texts[1], 2))
+        self.assertEqual(describe([{"a": [1]}]), {"sample.rows": "1", "sample.sha256": ""})
 
 
 class Values(unittest.TestCase):
