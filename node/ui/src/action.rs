@@ -59,11 +59,7 @@ impl PageAction<'_> {
             };
         }
 
-        // Live updates never change an existing form, so a new revision needs a new id.
-        let id = match self.seen {
-            Some((_, seen)) => format!("{}-{seen}", self.id),
-            None => self.id.clone(),
-        };
+        let id = &self.id;
         let class = class(self.class);
         html! {
             button type="button" class=[class] popovertarget=(id) { (self.button) }
@@ -129,7 +125,7 @@ mod tests {
     fn who_may_gets_a_question_with_the_epoch_that_they_saw() {
         let html = offered(Role::Deployer);
         for part in [
-            r#"popovertarget="back-1842">Roll back to v4</button><div class="ask" id="back-1842" popover>"#,
+            r#"popovertarget="back">Roll back to v4</button><div class="ask" id="back" popover>"#,
             r#"<form method="post" action="eta/route">"#,
             r#"<input type="hidden" name="epoch" value="1842">"#,
             "Give v4 of &lt;b&gt;&amp;&quot; all",

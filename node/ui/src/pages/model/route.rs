@@ -224,9 +224,7 @@ fn form(model: &Model, route: &Route, typed: &Fields, view: &PageContext) -> Mar
     fields.truncate(versions_with_traffic.max(FIELDS_MAX));
 
     html! {
-        // Live updates never change an existing form, so a new epoch needs a new id.
-        form.after method="post" action=(view.link(&["models", &model.name, "route"]))
-            id=(format!("route-{}", route.epoch)) {
+        form.after #weights method="post" action=(view.link(&["models", &model.name, "route"])) {
             input type="hidden" name="request" value=(Uuid::now_v7());
             input type="hidden" name="epoch" value=(route.epoch);
             div.fields {
@@ -475,7 +473,7 @@ mod tests {
             "<p>v4=90% v5=10%</p>",
             "rule 1 &lt;b&gt;&amp;&quot;: everything -&gt; v5",
             "name=\"weight.v4\" inputmode=\"decimal\" value=\"90%\"",
-            "id=\"route-1842\"",
+            "name=\"epoch\" value=\"1842\"",
         ] {
             assert!(html.contains(part), "{part}: {html}");
         }
