@@ -7,8 +7,6 @@ pub const LOADED: &str = "loaded";
 pub const LOADABLE: &str = "loadable";
 pub const IN_PLACE: &str = "in place";
 pub const LOST: &str = "lost";
-/// Part of the warning about nodes that did not report their recent requests before a rollback.
-pub const NOT_CHECKED: &str = "not checked for the inputs that the older version needs";
 
 /// Describes which version a rollback returns to, and whether it would work.
 pub fn summary(Rollback { version, availability, reason, alerts, .. }: &Rollback) -> String {

@@ -38,6 +38,15 @@ pub fn weights(weights: &[WeightedVersion]) -> String {
     formatted.join(" ")
 }
 
+/// Names the rules that send requests to versions without traffic, such as `rule internal still sends requests to v3`.
+pub fn remaining_rules(route: &Route, is_without_traffic: impl Fn(&str) -> bool) -> Option<String> {
+    let rules = route.rules.iter().filter(|rule| is_without_traffic(&rule.version));
+    let texts = Vec::from_iter(
+        rules.map(|rule| format!("rule {} still sends requests to {}", rule.name, rule.version)),
+    );
+    (!texts.is_empty()).then(|| texts.join(", and "))
+}
+
 /// Returns lines such as `node 1003: it has not applied entry 57 yet`.
 pub fn waits_for(fence: &RouteFence) -> Vec<String> {
     fence.waits_for.iter().map(|awaited| format!("node {}: {}", awaited.node_id, awaited.why)).collect()

@@ -3,7 +3,6 @@
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use serde::Deserialize;
-use starling_api::rollback::NOT_CHECKED;
 use starling_resources::tokens::Role;
 use starling_server::servers::least_role;
 use uuid::Uuid;
@@ -90,7 +89,7 @@ impl PageRequest {
 
     /// Redirects to `link` after traffic has moved. If a rollback could not be fully checked, shows the warning first.
     pub(crate) fn traffic_moved(&self, link: &str, notice: &str) -> Response {
-        if !notice.contains(NOT_CHECKED) {
+        if notice.is_empty() {
             return Redirect::to(link).into_response();
         }
         let content = html! {

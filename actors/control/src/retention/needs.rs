@@ -106,7 +106,7 @@ pub(super) fn old_versions<'a>(
     let route = state.routes.get(model.name.as_str());
     let finished_rollouts = state.rollouts.for_model(model.name.as_str()).filter(|rollout| rollout.is_over());
     let last_rollout = finished_rollouts.max_by_key(|rollout| rollout.started_at);
-    let rollback_target = state.rollback_target(model).map(|version| version.ordinal);
+    let rollback_target = state.rollback_target(model, |_| false).map(|version| version.ordinal);
     let keep_reason = move |version: &Version| {
         let ordinal = version.ordinal;
         let label = &version.label;

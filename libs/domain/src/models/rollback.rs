@@ -1,5 +1,7 @@
 //! Finds the version to which a model would be rolled back.
 
+use std::cmp::Reverse;
+
 use super::{Model, TrafficLoss};
 use crate::rollouts::{RolloutOutcome, RolloutPhase};
 use crate::{Ordinal, Rollout, RolloutName, State};
@@ -13,8 +15,9 @@ pub struct RollbackTarget {
 
 impl State {
     /// Returns the first that exists: the stable version of a running rollout, the version that an undo would restore,
-    /// or the older version that lost its traffic most recently, unless a rollout rejected it.
-    pub fn rollback_target(&self, model: &Model) -> Option<RollbackTarget> {
+    /// the oldest version of a traffic split, or the version that lost its traffic last. The last two skip versions
+    /// for which `fails` is true. That depends on a node's metrics, so `decide` and `evolve` must not call this.
+    pub fn rollback_target(&self, model: &Model, fails: impl Fn(Ordinal) -> bool) -> Option<RollbackTarget> {
         if model.versions.len() <= 1 {
             return None;
         }
@@ -41,15 +44,24 @@ impl State {
             return Some(to_stable_version(last));
         }
 
-        let newest = route.weights.iter().map(|(ordinal, _)| *ordinal).max()?;
+        let oldest_serving =
+            route.weights.iter().map(|(ordinal, _)| *ordinal).find(|ordinal| !fails(*ordinal));
+        if let Some(ordinal) = oldest_serving
+            && route.weights.len() > 1
+        {
+            return Some(RollbackTarget { ordinal, rollout: None });
+        }
 
-        // `standing` records how and when a version lost its traffic.
-        let older = model
+        // A version was withdrawn if an older one that works has traffic, or lost it later. The second case needs no
+        // check, because that older version is preferred anyway.
+        let (_, Reverse(ordinal)) = model
             .versions
-            .range(..newest)
-            .filter_map(|(ordinal, version)| Some((version.standing?, *ordinal)));
-        let eligible = older.filter(|(standing, _)| standing.loss != TrafficLoss::Refused);
-        let (_, ordinal) = eligible.max_by_key(|(standing, ordinal)| (standing.since, *ordinal))?;
+            .iter()
+            .take_while(|(ordinal, _)| oldest_serving.is_none_or(|serving| **ordinal < serving))
+            .filter_map(|(ordinal, version)| Some((version.standing?, *ordinal)))
+            .filter(|(standing, ordinal)| standing.loss != TrafficLoss::Refused && !fails(*ordinal))
+            .map(|(standing, ordinal)| (standing.since, Reverse(ordinal)))
+            .max()?;
         Some(RollbackTarget { ordinal, rollout: None })
     }
 }

@@ -55,7 +55,7 @@ fn each_way_of_losing_traffic_is_remembered_until_traffic_returns() {
 #[test]
 fn the_target_of_a_rollback_is_the_last_version_that_served_well() {
     let target = |log: &Log| {
-        let target = log.state.rollback_target(log.state.models.get("digits").unwrap())?;
+        let target = log.state.rollback_target(log.state.models.get("digits").unwrap(), |_| false)?;
         Some((target.ordinal.get(), target.rollout.is_some()))
     };
     let mut log = at_level(17);
@@ -77,6 +77,48 @@ fn the_target_of_a_rollback_is_the_last_version_that_served_well() {
     log.accept(roll_back(log.step()));
     log.accept(set_route("digits", &[("v3", 1_000_000)]));
     assert_eq!(target(&log), Some((1, false)), "v2 was refused");
+}
+
+#[test]
+fn the_target_of_a_rollback_neither_fails_nor_was_withdrawn() {
+    // Each word of a history has the versions of one traffic split.
+    for (history, failing, expected) in [
+        ("1", "", None),
+        ("1 2", "", Some(1)),
+        ("1 2", "1", None),
+        ("1 2 1", "", None),
+        ("1 12 1", "", None),
+        ("1 2 3 2", "", Some(1)),
+        ("1 2 1 2", "", Some(1)),
+        ("1 2 1 3", "", Some(1)),
+        ("1 2 1 3", "1", Some(2)),
+        ("1 2 3", "", Some(2)),
+        ("1 2 3", "2", Some(1)),
+        ("1 3 2", "2", Some(3)),
+        ("1 12 2", "", Some(1)),
+        ("1 2 12", "", Some(1)),
+        ("1 2 12", "1", Some(2)),
+        ("1 23", "23", Some(1)),
+        ("1 12 3", "", Some(1)),
+        ("1 12 13 3", "", Some(1)),
+    ] {
+        let mut log = at_level(17);
+        for split in history.split(' ').skip(1) {
+            let labels = Vec::from_iter(split.chars().map(|digit| format!("v{digit}")));
+            let share = 1_000_000 / labels.len() as u32;
+            log.accept(set_route(
+                "digits",
+                &Vec::from_iter(labels.iter().map(|label| (label.as_str(), share))),
+            ));
+        }
+        let model = log.state.models.get("digits").unwrap();
+        let target = log.state.rollback_target(model, |ordinal| failing.contains(&ordinal.to_string()));
+        assert_eq!(
+            target.map(|target| target.ordinal.get()),
+            expected,
+            "{history}, of which {failing:?} fail"
+        );
+    }
 }
 
 #[test]

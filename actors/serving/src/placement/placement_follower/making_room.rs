@@ -52,7 +52,7 @@ pub(super) fn demand(input: &PlacementInput<'_>, name: &ModelName, id: VersionId
     let state = input.state;
     let route = input.state.routes.get(name.as_str());
     let has_weight = route.is_some_and(|route| route.weight_of(id.ordinal) > 0);
-    let target = || state.rollback_target(state.models.get(name.as_str())?);
+    let target = || state.rollback_target(state.models.get(name.as_str())?, |_| false);
     Demand {
         is_needed_now: is_needed_now(input, name, id),
         is_awaited: input.view.is_awaited(id),

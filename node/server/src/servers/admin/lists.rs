@@ -76,11 +76,17 @@ pub(super) async fn models(
     let applied = state(running, request.stale, caller.timeout).await?;
     let models = selected(&applied.state, &request.model, &caller.models)?;
 
-    // Checking that a rollback is compatible queries all nodes, so it is done only if the request names one model.
+    // The checks for failing and incompatible rollback targets query all nodes, so they run only if the request names one model.
     let named = applied.state.models.get(&request.model).map(|model| &**model);
-    let incompatible = rollback::incompatible_targets(running, &applied.state, named.as_slice()).await;
-    let targets =
-        Vec::from_iter(models.iter().filter_map(|model| rollback::target_id(&applied.state, model)));
+    let failing = match named {
+        Some(model) => Box::pin(rollback::failing(running, &applied.state, model)).await,
+        None => Vec::new(),
+    };
+    let incompatible =
+        rollback::incompatible_targets(running, &applied.state, named.as_slice(), &failing).await;
+    let targets = Vec::from_iter(
+        models.iter().filter_map(|model| rollback::target_id(&applied.state, model, &failing)),
+    );
     let reports = rollback::reports_on(running, &targets, caller.timeout).await;
 
     let live = rollback::live_nodes(running);
@@ -91,7 +97,7 @@ pub(super) async fn models(
     let models = models
         .into_iter()
         .map(|model| ModelWire {
-            rollback: rollback::describe(&placement, model, &incompatible),
+            rollback: rollback::describe(&placement, model, &incompatible, &failing),
             name: model.name.to_string(),
             replicas: model.replicas,
             idle_ms: model.idle_millis,

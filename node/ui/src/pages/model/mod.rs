@@ -170,7 +170,8 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
     let has_errors =
         !page.errors.as_ref().is_ok_and(|found| found.errors.is_empty() && found.silent.is_empty());
     let now = page.leaders_time.unwrap_or(view.now);
-    let failing = versions::failing(&versions, series, &page.traffic, &page.limits);
+    // Right after a rollback, another button in the same position would be pressed by mistake.
+    let may_roll_back = view.parameter(route::ROLLED_BACK).is_empty();
     let epoch = model.route.as_ref().map(|route| route.epoch);
     let current_traffic: Vec<VersionTraffic> =
         page.traffic.iter().filter(|counted| Some(counted.epoch) == epoch).cloned().collect();
@@ -196,7 +197,7 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
                 (report_links(name, page.has_factors, view))
             }
             div.actions {
-                @if let Some(rollback_offer) = route::rollback_offer(model, model_history, &failing, findings, view) { (rollback_offer) }
+                @if may_roll_back { (rollback::offer(model, model_history, findings, view).unwrap_or_default()) }
                 @if view.may("SetRoute") { a.button href="#route" { "Change traffic split" } }
             }
         }

@@ -4,35 +4,31 @@ use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 use starling_api::route_text;
-use starling_proto::admin::{
-    Finding, Model, Route, SetRouteRequest, ShadowTraffic, Version, WeightedVersion,
-};
+use starling_proto::admin::{Model, Route, SetRouteRequest, ShadowTraffic, Version, WeightedVersion};
 use starling_resources::percent::Percent;
 use tonic::Status;
 use uuid::Uuid;
 
 use super::find;
 use super::history::{ModelHistory, labelled};
-use super::rollback::{self, Rollback};
-use crate::action::PageAction;
-use crate::formatting::{count, count_with_noun, percent, weight};
+use crate::formatting::{count, percent, weight};
 use crate::frame::{PageError, PageRequest};
+use crate::layout;
 use crate::parts::{Tone, command, state};
-use crate::view::{PageContext, encoded};
-use crate::{layout, subject};
+use crate::view::PageContext;
 
 /// Maximum number of versions with a weight field in the form. Versions with traffic get one even beyond this limit.
 const FIELDS_MAX: usize = 8;
 /// Prefix of the names of fields with the weight of a version.
-const WEIGHT: &str = "weight.";
+pub(super) const WEIGHT: &str = "weight.";
 /// URL parameters whose value is the Raft log index of the change that the user has just made.
-const ROLLED_BACK: &str = "rolled-back";
+pub(super) const ROLLED_BACK: &str = "rolled-back";
 const CHANGED: &str = "changed";
 
 type Fields = [(String, String)];
 
 /// Describes a traffic split, such as `v5`, or `v4=90% v5=10%`.
-fn describe_split(weights: &[WeightedVersion]) -> String {
+pub(super) fn describe_split(weights: &[WeightedVersion]) -> String {
     match weights {
         [only] => only.version.clone(),
         _ => route_text::weights(weights),
@@ -83,84 +79,7 @@ pub(super) fn confirmation(model: &Model, view: &PageContext) -> Option<Markup> 
     })
 }
 
-/// Offers to roll back, or explains why no earlier split is fit for it. `failing` has the labels of versions
-/// with too many errors. `None` if there is nothing to roll back to, or if a rollout controls the route.
-pub(super) fn rollback_offer(
-    model: &Model,
-    past: &ModelHistory,
-    failing: &[&str],
-    findings: &[Finding],
-    view: &PageContext,
-) -> Option<Markup> {
-    let route = model.route.as_ref().filter(|route| route.owner.is_empty())?;
-    // Offer nothing unless the newest change in the history is the current route. The history may lag for a moment.
-    if labelled(&past.changes.first()?.weights, model)? != route.weights {
-        return None;
-    }
-
-    let is_healthy = |ordinal| {
-        let version = model.versions.iter().find(|version| version.ordinal == ordinal);
-        version.is_some_and(|version| !is_lost(model, version) && !failing.contains(&version.label.as_str()))
-    };
-    let before = match rollback::target(&past.changes, is_healthy) {
-        Rollback::To(change) => labelled(&change.weights, model)?,
-        Rollback::NoneIsHealthy => {
-            return Some(
-                html! { span.soft.small { "No rollback: the earlier versions fail or were deleted." } },
-            );
-        }
-        Rollback::Done | Rollback::NoEarlierSplit => return None,
-    };
-
-    let is_in_target = |version: &&Version| before.iter().any(|one| one.version == version.label);
-    let versions: Vec<&Version> = model.versions.iter().filter(is_in_target).collect();
-    let target_split = describe_split(&before);
-    let name = &model.name;
-    let fields = before.iter().map(|one| {
-        let share = encoded(&weight(one.weight_ppm));
-        format!("{WEIGHT}{}={share}", encoded(&one.version))
-    });
-    let fields: Vec<String> = fields.collect();
-
-    let nodes = versions.iter().map(|version| version.loaded_on.len()).min().unwrap_or_default();
-    let loaded = match nodes {
-        0 => "It has to be loaded first, which may take a while.".to_owned(),
-        nodes => format!("It is still loaded on {}.", count_with_noun(nodes, "node")),
-    };
-    let button = format!("Roll back to {target_split}");
-    let warning =
-        subject::warning(findings, name, &Vec::from_iter(versions.iter().map(|it| it.label.as_str())));
-    let effect = format!(
-        "{}{loaded} Every node applies the change within a second. Requests in progress are completed.",
-        warning.as_ref().map(|warning| format!("{warning} ")).unwrap_or_default()
-    );
-    let action = PageAction {
-        id: "back".to_owned(),
-        call: "SetRoute",
-        to: format!("{}?{}", view.link(&["models", name, "route"]), fields.join("&")),
-        button: &button,
-        class: if warning.is_some() { "" } else { "main" },
-        question: format!("Roll back from {} to {target_split}?", describe_split(&route.weights)),
-        effect: &effect,
-        command: change_command(name, &before),
-        seen: Some(("epoch", route.epoch)),
-    };
-    Some(action.offer(view))
-}
-
-/// Whether the version can no longer be loaded.
-fn is_lost(model: &Model, version: &Version) -> bool {
-    match model.rollback.as_ref().filter(|target| target.version == version.label) {
-        Some(target) => target.availability == starling_api::rollback::LOST,
-        None => {
-            let all_have_failed =
-                !version.missing_on.is_empty() && version.missing_on.iter().all(|it| !it.reason.is_empty());
-            version.phase == "failed" || (version.loaded_on.is_empty() && all_have_failed)
-        }
-    }
-}
-
-fn change_command(model: &str, weights: &[WeightedVersion]) -> String {
+pub(super) fn change_command(model: &str, weights: &[WeightedVersion]) -> String {
     format!("starling route set {model} {}", route_text::weights(weights))
 }
 
@@ -336,10 +255,11 @@ pub(crate) async fn set(
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
-    use starling_proto::admin::RouteRule;
+    use starling_proto::admin::{Finding, Rollback, RouteRule};
     use starling_resources::tokens::Role;
 
     use super::super::history::RouteChange;
+    use super::super::rollback;
     use super::*;
 
     fn weighted(version: &str, weight_ppm: u32) -> WeightedVersion {
@@ -358,6 +278,7 @@ mod tests {
             name: "<b>&\"".to_owned(),
             versions: vec![version(4, "v4"), version(5, "v5")],
             route: Some(Route { epoch: 1842, weights, ..Route::default() }),
+            rollback: Some(Rollback { version: "v4".to_owned(), ..Rollback::default() }),
             ..Model::default()
         }
     }
@@ -388,7 +309,7 @@ mod tests {
                 && message.ends_with("previously v4"),
             "{message}"
         );
-        let offered = rollback_offer(&model, &past(), &[], &[], &view(Role::Deployer)).unwrap().into_string();
+        let offered = rollback::offer(&model, &past(), &[], &view(Role::Deployer)).unwrap().into_string();
         for part in [
             ">Roll back to v4</button>",
             "action=\"../models/%3Cb%3E%26%22/route?weight.v4=100%25\"",
@@ -398,31 +319,44 @@ mod tests {
         ] {
             assert!(offered.contains(part), "{part}: {offered}");
         }
-        let offered = rollback_offer(&model, &past(), &[], &[], &view(Role::Viewer)).unwrap().into_string();
+        let offered = rollback::offer(&model, &past(), &[], &view(Role::Viewer)).unwrap().into_string();
         assert!(offered.contains("requires the role deployer") && !offered.contains("<form"), "{offered}");
+    }
+
+    #[test]
+    fn the_button_restores_a_lasting_split_unless_one_of_its_versions_fails() {
+        let mut model = model(vec![weighted("v5", 1_000_000)]);
+        model.versions.insert(0, Version { ordinal: 3, label: "v3".to_owned(), ..Version::default() });
+        let mut past = past();
+        past.changes[1].weights = vec![(3, 300_000), (4, 700_000)];
+        for (failing, expected) in [(vec![], "v3=30% v4=70%"), (vec!["v4".to_owned()], "v3")] {
+            model.rollback = Some(Rollback { version: "v3".to_owned(), failing, ..Rollback::default() });
+            let offered = rollback::offer(&model, &past, &[], &view(Role::Deployer)).unwrap().into_string();
+            assert!(offered.contains(&format!("Roll back from v5 to {expected}?")), "{offered}");
+        }
     }
 
     #[test]
     fn nobody_goes_back_to_a_version_that_is_gone_or_past_a_rollout() {
         let serving = model(vec![weighted("v5", 1_000_000)]);
-        let offered = |model: &Model, failing| {
-            rollback_offer(model, &past(), failing, &[], &view(Role::Deployer)).map(Markup::into_string)
+        let offered = |model: &Model| {
+            rollback::offer(model, &past(), &[], &view(Role::Deployer)).map(Markup::into_string)
         };
-        let mut without = serving.clone();
-        without.versions.remove(0);
-        for message in [offered(&without, &[]).unwrap(), offered(&serving, &["v4"]).unwrap()] {
-            assert!(message.contains("No rollback") && !message.contains("<button"), "{message}");
-        }
+        let message = offered(&Model { rollback: None, ..serving.clone() }).unwrap();
+        assert!(
+            message.contains("No rollback: the other versions fail") && !message.contains("<button"),
+            "{message}"
+        );
         let mut owned = serving;
         owned.route.as_mut().unwrap().owner = "eta-v5".to_owned();
-        assert!(offered(&owned, &[]).is_none());
+        assert!(offered(&owned).is_none());
     }
 
     #[test]
     fn a_lost_version_is_not_offered_and_one_with_an_alert_only_with_a_warning() {
         let mut model = model(vec![weighted("v5", 1_000_000)]);
         let offered = |model: &Model, findings| {
-            rollback_offer(model, &past(), &[], findings, &view(Role::Deployer)).unwrap().into_string()
+            rollback::offer(model, &past(), findings, &view(Role::Deployer)).unwrap().into_string()
         };
         let about = |label| Finding {
             about: "alert errors".to_owned(),
@@ -438,12 +372,17 @@ mod tests {
         assert!(message.contains("Alert errors is firing for v4.") && !message.contains("main"), "{message}");
         let message = offered(&model, &of_live);
         assert!(!message.contains("Alert") && message.contains("main"), "{message}");
-        model.rollback = Some(starling_proto::admin::Rollback {
+        model.rollback = Some(Rollback {
             version: "v4".to_owned(),
             availability: starling_api::rollback::LOST.to_owned(),
+            reason: "its file is gone".to_owned(),
             ..Default::default()
         });
-        assert!(!offered(&model, &[]).contains("<button"));
+        let message = offered(&model, &[]);
+        assert!(
+            message.contains("No rollback to v4: its file is gone.") && !message.contains("<button"),
+            "{message}"
+        );
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! The versions of a model: who pushed them, where they are loaded, and their request metrics.
 
 use maud::{Markup, html};
-use starling_proto::admin::{self, SeriesResponse, VersionAbsence, VersionTraffic};
+use starling_proto::admin::{self, SeriesResponse, VersionAbsence};
 use starling_resources::signals::Signal;
 use starling_resources::units::format_bytes;
 
 use super::history::{ModelHistory, PushEvent};
-use super::plots::{AlertLimit, ERRORS, P50, P99, RATE, error_rate, values};
+use super::plots::{AlertLimit, ERRORS, P50, P99, RATE, values};
 use crate::formatting::{count_with_noun, latency, percent, weight};
 use crate::parts::{self, Tone, state};
 use crate::table::{ColumnDef, HtmlTable, SortKey};
@@ -15,8 +15,6 @@ use crate::view::PageContext;
 
 /// Error rate above which a version counts as failing, unless an alert sets another limit.
 const FAILS_ABOVE: f64 = 0.01;
-/// Minimum number of failed requests before a high error rate rules a version out as a rollback target.
-const ERRORS_MIN: u64 = 5;
 /// Maximum number of nodes that are listed as missing a version.
 const MISSING_DISPLAYED_MAX: usize = 3;
 
@@ -196,26 +194,6 @@ pub(super) fn version_rows(
 fn error_limit(limits: &[AlertLimit]) -> f64 {
     let limits = limits.iter().filter(|limit| limit.signal == ERRORS).map(|limit| limit.value);
     limits.reduce(f64::min).unwrap_or(FAILS_ABOVE)
-}
-
-/// Labels of the versions with too many errors, by either the plotted `series` or the route's counters in `traffic`.
-/// The counters also cover the most recent minute, and do not depend on the plotted time range.
-pub(super) fn failing<'a>(
-    versions: &'a [VersionRow],
-    series: &SeriesResponse,
-    traffic: &[VersionTraffic],
-    limits: &[AlertLimit],
-) -> Vec<&'a str> {
-    let is_failing = |version: &&VersionRow| {
-        let per_second = values(series, RATE, &version.label).iter().filter(|rate| rate.is_finite());
-        let plotted_requests = per_second.sum::<f64>() * series.step_s as f64;
-        let plotted_errors = plotted_requests * version.error_ratio.unwrap_or_default();
-        let counted = traffic.iter().filter(|counted| counted.version == version.label);
-        let errors: u64 = counted.clone().map(|counted| counted.errors).sum();
-        (version.is_failing && plotted_errors >= ERRORS_MIN as f64)
-            || (errors >= ERRORS_MIN && error_rate(counted).is_some_and(|rate| rate > error_limit(limits)))
-    };
-    versions.iter().filter(is_failing).map(|version| version.label.as_str()).collect()
 }
 
 /// Share of the requests that failed within the series. `None` if there were none.

@@ -168,7 +168,7 @@ async fn rollback_problems(
     wanted: ModelSelection<'_>,
 ) -> Vec<Problem> {
     let models = wanted_models(state, wanted);
-    let incompatible = rollback::incompatible_targets(running, state, &models).await;
+    let incompatible = rollback::incompatible_targets(running, state, &models, &[]).await;
     let live = rollback::live_nodes(running);
     let view = running.inference.readiness_view();
     let placement = PlacementView::new(state, &live, &view).with_reports(reports);
