@@ -38,11 +38,11 @@ pub fn weights(weights: &[WeightedVersion]) -> String {
     formatted.join(" ")
 }
 
-/// Names the rules that send requests to versions without traffic, such as `rule internal still sends requests to v3`.
+/// Names the rules that send requests to versions without traffic, such as `rule 'gold' still sends requests to v3`.
 pub fn remaining_rules(route: &Route, is_without_traffic: impl Fn(&str) -> bool) -> Option<String> {
     let rules = route.rules.iter().filter(|rule| is_without_traffic(&rule.version));
     let texts = Vec::from_iter(
-        rules.map(|rule| format!("rule {} still sends requests to {}", rule.name, rule.version)),
+        rules.map(|rule| format!("rule '{}' still sends requests to {}", rule.name, rule.version)),
     );
     (!texts.is_empty()).then(|| texts.join(", and "))
 }

@@ -9,11 +9,11 @@ use uuid::Uuid;
 
 use super::frame::{PageError, PageRequest};
 use super::layout;
-use super::parts::{class, command};
+use super::parts::{Tone, class, command, message, state};
 use super::view::PageContext;
 
-/// The response to an action's form: a redirect back to a page, or the reason why nothing was done.
-pub(crate) type ActionResult = Result<Redirect, PageError>;
+/// The response to an action's form: a redirect back to a page, a warning, or the reason why nothing was done.
+pub(crate) type ActionResult = Result<Response, PageError>;
 
 pub(crate) struct PageAction<'a> {
     /// Id on its page, such as `drain-1001`.
@@ -81,23 +81,20 @@ impl PageAction<'_> {
 }
 
 impl PageRequest {
-    /// Redirects back to a page after an action, once this node knows of the change.
-    pub(crate) async fn done(&self, page: &[&str]) -> ActionResult {
+    /// Redirects to `link` after an action, once this node knows of the change. If the API's response has a `notice`,
+    /// shows that first.
+    pub(crate) async fn done(&self, link: &str, notice: &str) -> ActionResult {
         self.api.catch_up().await;
-        Ok(Redirect::to(&self.view.link(page)))
-    }
-
-    /// Redirects to `link` after traffic has moved. If a rollback could not be fully checked, shows the warning first.
-    pub(crate) fn traffic_moved(&self, link: &str, notice: &str) -> Response {
         if notice.is_empty() {
-            return Redirect::to(link).into_response();
+            return Ok(Redirect::to(link).into_response());
         }
+        let title = "Done, with a warning";
         let content = html! {
-            div.lead { div { h1 { "Rolled back" } } }
-            p.notice.long role="alert" { b { "Warning: " } (notice) }
+            div.lead { div { h1 { (title) } } }
+            p.notice.long role="alert" { (state(Tone::Waits, "Warning")) " " (message(notice)) }
             p.actions.after { a.button href=(link) { "Continue" } }
         };
-        layout::page(&self.view, "Rolled back", false, &content).into_response()
+        Ok(layout::page(&self.view, title, false, &content).into_response())
     }
 }
 

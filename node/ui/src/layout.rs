@@ -140,7 +140,8 @@ pub(super) fn problem(view: &PageContext, status: StatusCode, text: &str, is_liv
     let content = html! {
         div.lead { div {
             h1 { (title) }
-            p.long { (text) }
+            p.long { (super::parts::message(text)) }
+            @if let Some(page) = view.page_of_action() { div.actions.after { a.button href=(page) { "Go back" } } }
         } }
     };
     page(view, title, is_live, &content)

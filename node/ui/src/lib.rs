@@ -22,7 +22,7 @@
 //! `PageAction { … }.offer(view)` makes a button with its confirmation dialog, or names the required role
 //! (see `nodes.rs`), and `offer_with` adds fields to the dialog (see `silences.rs`). Its form goes to a path
 //! of its own below the page, with its role in `servers/auth/endpoints.rs`. The handler takes `Form<ActionForm>`,
-//! passes `request` on as the request id, and ends with `page_request.done(&["nodes"])`. If the call expects an
+//! passes `request` on as the request id, and ends with `page_request.done(link, notice)`. If the call expects an
 //! epoch or revision, set `PageAction::seen` to the one that the page shows, and read it with a form type of your own.
 //!
 //! # Add a plot
@@ -117,6 +117,7 @@ fn router(node: &Arc<Node>) -> Router {
         .route("/ui/nodes/{node}/undrain", post(nodes::undrain))
         .route("/ui/query", get(query::page))
         .route("/ui/resources/{kind}", get(documents::page))
+        .route("/ui/resources/silences/{silence}/end", post(silences::end_from_list))
         .route("/ui/go", get(search::page))
         .route("/ui/sign-in", get(sign_in::page).post(sign_in::sign_in))
         .route("/ui/sign-out", post(sign_in::sign_out))

@@ -55,6 +55,18 @@ pub(crate) fn command(command: &str) -> Markup {
     html! { p.cmd { code { (command) } button.copy type="button" { "copy" } } }
 }
 
+/// A message of the server, in which text between backticks is code. All of it is escaped.
+pub(crate) fn message(text: &str) -> Markup {
+    let backticks = text.matches('`').count();
+    // A last backtick without a partner stays in the text.
+    let segments = text.splitn(backticks / 2 * 2 + 1, '`').enumerate();
+    html! {
+        @for (index, segment) in segments {
+            @if index % 2 == 1 { code { (segment) } } @else { (segment) }
+        }
+    }
+}
+
 /// Heading of a section, with the command that shows the same.
 pub(crate) fn heading(title: &str, cli_command: &str) -> Markup {
     html! { header { h2 { (title) } (command(cli_command)) } }
@@ -81,6 +93,17 @@ mod tests {
         let html = looks.map(|tone| state(tone, "<b>").into_string());
         assert!(html.iter().all(|state| state.ends_with("&lt;b&gt;</span>")), "{html:?}");
         assert!(html[0].starts_with(r#"<span class="state wrong"><svg viewBox="0 0 12 12""#), "{}", html[0]);
+    }
+
+    #[test]
+    fn backticks_become_code_and_everything_is_escaped() {
+        for (text, expected) in [
+            ("", ""),
+            ("run `starling get <b>` <i>", "run <code>starling get &lt;b&gt;</code> &lt;i&gt;"),
+            ("`a` and `b` or `c", "<code>a</code> and <code>b</code> or `c"),
+        ] {
+            assert_eq!(message(text).into_string(), expected);
+        }
     }
 
     #[test]

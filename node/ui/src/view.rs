@@ -34,6 +34,8 @@ pub(crate) struct PageContext {
     /// This page with its parameters, below `/ui/`, for links that lead back to it.
     pub(super) here: String,
     query: Vec<(String, String)>,
+    /// Whether the request has submitted a form.
+    is_action: bool,
     /// Zone in which times are shown.
     pub(crate) zone: TimeZone,
     /// `light` or `dark`; `None` for the colours of the system.
@@ -65,6 +67,7 @@ impl PageContext {
             path: below(uri.path()),
             here: uri.path_and_query().map(|here| below(here.as_str())).unwrap_or_default(),
             query: Query::try_from_uri(uri).map(|Query(query)| query).unwrap_or_default(),
+            is_action: !request.method().is_safe(),
             zone: if cookie(headers, TIME_ZONE_COOKIE) == Some("UTC") { TimeZone::UTC } else { own_zone() },
             colours: ["light", "dark"]
                 .into_iter()
@@ -84,6 +87,13 @@ impl PageContext {
         let names: Vec<String> = names.iter().map(|name| encoded(name)).collect();
         link.push_str(&names.join("/"));
         link
+    }
+
+    /// Link to the page that offered this action, such as `/ui/models/eta` for `/ui/models/eta/route`. `None` for a
+    /// request that only reads.
+    pub(super) fn page_of_action(&self) -> Option<String> {
+        let (end, _) = self.path.match_indices('/').nth(1)?;
+        self.is_action.then(|| self.link(&[]) + &self.path[..end])
     }
 
     /// Address of this page with another value of a parameter. Pagination restarts at the first page.

@@ -68,7 +68,7 @@ impl Silence {
     }
 
     /// Whether the silence applies to this alert and subject, such as `model digits`.
-    pub(super) fn covers(&self, alert: &str, about: &str, now: Timestamp) -> bool {
+    pub fn covers(&self, alert: &str, about: &str, now: Timestamp) -> bool {
         let is_active = self.until.parse::<Timestamp>().is_ok_and(|until| now < until);
         is_active && matches_pattern(&self.alert, alert) && self.is_for(about)
     }

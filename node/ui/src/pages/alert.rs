@@ -15,7 +15,7 @@ use tonic::Status;
 use super::alert_history::{self, AlertHistory};
 use super::documents;
 use super::resources::{self, ALERTS, ResourceRow};
-use super::silences::{self, ActiveSilence};
+use super::silences::{self, SILENCED, SilenceRow};
 use crate::admin_client::AdminApi;
 use crate::frame::{Page, PageRequest};
 use crate::parts::{Tone, heading, state};
@@ -36,7 +36,7 @@ struct Alert {
     /// `None` if a newer release has written the document.
     spec: Option<Spec>,
     episodes: Vec<Episode>,
-    silences: Result<Vec<ActiveSilence>, Status>,
+    silences: Result<Vec<SilenceRow>, Status>,
     /// A reading is the result of evaluating the alert's condition for one subject now.
     readings: Result<Vec<Reading>, Status>,
     history: Result<AlertHistory, Status>,
@@ -49,7 +49,7 @@ struct Episode {
     /// Such as `model eta`.
     #[serde(skip)]
     about: String,
-    /// `pending`, `firing` or `clearing`.
+    /// `pending`, `firing`, `silenced` or `clearing`.
     state: String,
     since: String,
     /// A description of the values.
@@ -144,22 +144,35 @@ async fn gather(api: &AdminApi, name: String, now: Timestamp) -> Result<Alert, S
     };
     let (current, silences, readings, history) = tokio::join!(
         current,
-        silences::gather(api, &alert.name, now),
+        silences::gather(api, now),
         api.test_alert(alert.document.clone()),
         alert_history::gather(api, &alert),
     );
 
     let mark_outdated =
         |episode: Episode| Episode { why: format!("unknown (earlier: {})", episode.why), ..episode };
-    let episodes = match current {
+    let mut episodes: Vec<Episode> = match current {
         Some(current) => current.details.iter().filter_map(Episode::new).collect(),
         None => alert.details.iter().filter_map(Episode::new).map(mark_outdated).collect(),
     };
+    let known_silences = silences.as_deref().unwrap_or_default();
+    for episode in &mut episodes {
+        if episode.state == "firing" && silences::covers(known_silences, &alert.name, &episode.about) {
+            SILENCED.clone_into(&mut episode.state);
+        }
+    }
+    let is_silenced =
+        episodes.iter().any(|it| it.state == SILENCED) && episodes.iter().all(|it| it.state != "firing");
+    let mut resource = ResourceRow::new(alert.clone(), ALERTS.plural);
+    if is_silenced {
+        SILENCED.clone_into(&mut resource.status.state);
+    }
+
     Ok(Alert {
         document: alert.document.clone(),
         spec: starling_resources::document::spec(&alert.document),
         episodes,
-        resource: ResourceRow::new(alert, ALERTS.plural),
+        resource,
         silences,
         readings: readings.map(|answer| answer.readings),
         history,
@@ -178,7 +191,7 @@ fn show(alert: &Alert, view: &PageContext) -> Markup {
                 p.long { "Condition: " (summary) }
                 @if let Some(spec) = &alert.spec { (recipients(spec, view)) }
             }
-            @if !is_terminating { div.actions { (silences::offer(name, subjects, view)) } }
+            @if !is_terminating { div.actions { (silences::offer(name, subjects, alert.silences.as_deref().unwrap_or_default(), view)) } }
         }
         @if !alert.episodes.is_empty() {
             section {

@@ -12,6 +12,7 @@ use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::{Resource, ResourceChange, WatchResourcesRequest};
 use tonic::{Code, Status};
 
+use super::silences::SILENCED;
 use crate::admin_client::{AdminApi, with_caller};
 use crate::cache::BoundedCache;
 use crate::parts::heading;
@@ -42,6 +43,8 @@ pub(super) struct AlertChange {
     notified: Vec<String>,
     /// Contacts that were not notified, with the reasons.
     not_notified: Vec<String>,
+    /// Whether a silence held back the first notification.
+    is_silenced: bool,
 }
 
 /// The newest changes first.
@@ -84,6 +87,9 @@ const COLUMNS: [ColumnDef<AlertChange>; 6] = [
         class: "",
         key: |_| SortKey::Nothing,
         cell: |happened, _| {
+            if happened.is_silenced {
+                return Some(html! { span.soft { (SILENCED) } });
+            }
             (!happened.notified.is_empty()).then(|| html! { span.long { (happened.notified.join(", ")) } })
         },
     },
@@ -121,6 +127,11 @@ impl AlertChange {
             reason: text("why"),
             notified,
             not_notified,
+            // `tell` is the message of this change, and `told` the log index of an earlier one.
+            is_silenced: episode["state"] == "firing"
+                && episode["notify"].is_array()
+                && episode["tell"].is_null()
+                && episode["told"].is_null(),
         }
     }
 }

@@ -4,11 +4,13 @@
 use axum::extract::Path;
 use maud::{Markup, html};
 use starling_control::catalog::{KINDS, find_kind};
+use starling_monitoring::alerts::Silence;
 use starling_monitoring::inference_log::drift::drift_reference::DriftReference;
 use starling_resources::{Kind, KindInfo};
 use tonic::Status;
 
 use super::resources::{self, ALERTS, JOBS, ResourceRow};
+use super::silences;
 use crate::declared;
 use crate::frame::{Page, PageRequest};
 use crate::parts::{command, empty_state};
@@ -98,7 +100,7 @@ fn title(kind: &KindInfo) -> String {
     kind.model_field().map_or_else(|| first.to_uppercase() + rest, str::to_owned)
 }
 
-fn show(kind: &KindInfo, declared: &[DeclaredResource], view: &PageContext) -> Markup {
+fn show<Row>(kind: &KindInfo, table: &HtmlTable<'_, Row>, declared: &[Row], view: &PageContext) -> Markup {
     let create_command = match kind.plural {
         "silences" => "starling alert silence ALERT --for 1h".to_owned(),
         "tokens" => "starling token create NAME --role viewer".to_owned(),
@@ -117,7 +119,7 @@ fn show(kind: &KindInfo, declared: &[DeclaredResource], view: &PageContext) -> M
         @if declared.is_empty() {
             (empty_state(&empty_text, &create_command))
         } @else {
-            (TABLE.list(declared, view))
+            (table.list(declared, view))
         }
     }
 }
@@ -125,11 +127,16 @@ fn show(kind: &KindInfo, declared: &[DeclaredResource], view: &PageContext) -> M
 pub(crate) async fn page(page_request: PageRequest, Path(kind): Path<String>) -> Page {
     let unknown = || Status::not_found(format!("There is no kind {kind}"));
     let kind = find_kind(&kind).ok_or_else(unknown)?;
+    let view = &page_request.view;
+    if kind.name == Silence::NAME {
+        let rows = silences::gather(&page_request.api, view.now).await?;
+        return page_request.page(&title(kind), &show(kind, &silences::TABLE, &rows, view));
+    }
     let declared = page_request.api.all_resources(kind.name).await?.into_iter().map(|resource| {
         let document = resource.document.clone();
         (ResourceRow::new(resource, kind.plural), document)
     });
-    page_request.page(&title(kind), &show(kind, &declared.collect::<Vec<_>>(), &page_request.view))
+    page_request.page(&title(kind), &show(kind, &TABLE, &declared.collect::<Vec<_>>(), view))
 }
 
 #[cfg(test)]
@@ -151,7 +158,7 @@ mod tests {
         let document = json!({ "kind": kind.name, "spec": spec }).to_string();
         let declared = [(ResourceRow::new(resource, kind.plural), document)];
         let view = PageContext::for_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
-        show(kind, &declared, &view).into_string()
+        show(kind, &TABLE, &declared, &view).into_string()
     }
 
     #[test]
@@ -175,7 +182,7 @@ mod tests {
     fn every_kind_has_a_list_that_explains_how_to_fill_it() {
         for kind in KINDS {
             let view = PageContext::for_test(&format!("/ui/resources/{}", kind.plural), Role::Viewer);
-            let page = show(kind, &[], &view).into_string();
+            let page = show(kind, &TABLE, &[], &view).into_string();
             assert!(page.contains(&format!(" {} yet.", kind.list_name())), "{page}");
         }
         assert!(render("jobs", &json!({})).contains("<a href=\"../jobs/%3Cb%3E%26%22\">"));

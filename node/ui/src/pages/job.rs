@@ -350,7 +350,7 @@ pub(crate) async fn steer(
     };
     let api_request = SteerJobRequest { name: name.clone(), action: action.into(), request_id: request };
     page_request.api.steer_job(api_request).await?;
-    page_request.done(&["jobs", &name]).await
+    page_request.done(&page_request.view.link(&["jobs", &name]), "").await
 }
 
 #[cfg(test)]

@@ -238,10 +238,7 @@ pub(crate) async fn remove(
             (status.message().trim_end_matches(REMOVAL_WITHOUT_FLAG).to_owned(), true)
         }
         Err(status) if is_removal(&status, REMOVAL_IN_PROGRESS) => (status.message().to_owned(), false),
-        answer => {
-            answer?;
-            return Ok(page_request.done(&["nodes"]).await?.into_response());
-        }
+        answer => return page_request.done(&page_request.view.link(&["nodes"]), &answer?.notice).await,
     };
 
     // Forcing the removal is a new request. Waiting for a removal in progress repeats the same request id.

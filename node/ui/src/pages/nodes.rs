@@ -220,8 +220,8 @@ pub(crate) async fn drain(
     Path(node_id): Path<u64>,
     Form(ActionForm { request }): Form<ActionForm>,
 ) -> ActionResult {
-    page_request.api.drain_node(DrainNodeRequest { node_id, request_id: request }).await?;
-    page_request.done(&["nodes"]).await
+    let answer = page_request.api.drain_node(DrainNodeRequest { node_id, request_id: request }).await?;
+    page_request.done(&page_request.view.link(&["nodes"]), &answer.notice).await
 }
 
 pub(crate) async fn undrain(
@@ -229,8 +229,8 @@ pub(crate) async fn undrain(
     Path(node_id): Path<u64>,
     Form(ActionForm { request }): Form<ActionForm>,
 ) -> ActionResult {
-    page_request.api.undrain_node(UndrainNodeRequest { node_id, request_id: request }).await?;
-    page_request.done(&["nodes"]).await
+    let answer = page_request.api.undrain_node(UndrainNodeRequest { node_id, request_id: request }).await?;
+    page_request.done(&page_request.view.link(&["nodes"]), &answer.notice).await
 }
 
 #[cfg(test)]

@@ -12,11 +12,12 @@ use super::models::ModelRow;
 use super::nodes::NodeRow;
 use super::resources::{JOBS, ResourceRow};
 use super::rollouts::RolloutRow;
+use super::silences::{self, SILENCED, SilenceRow};
 use super::{models, nodes, resources, rollouts};
 use crate::admin_client::AdminApi;
 use crate::formatting::{count_with_noun, duration, moment, number};
 use crate::frame::{Page, PageRequest};
-use crate::parts::{Tone, command, heading, state};
+use crate::parts::{Tone, command, heading, message, state};
 use crate::subject;
 use crate::view::PageContext;
 
@@ -28,6 +29,7 @@ const FINDINGS_MAX: usize = 20;
 #[derive(Debug, Default)]
 struct Overview {
     findings: Vec<Finding>,
+    silences: Vec<SilenceRow>,
     /// The models with a column that has drifted. Drift is a finding only if an alert watches it, because some
     /// columns, such as dates, always drift.
     drifted: Vec<String>,
@@ -51,7 +53,7 @@ struct Overview {
 
 /// Fails only if the nodes cannot be listed. Other parts that cannot be fetched are listed as missing.
 async fn gather(api: &AdminApi) -> Result<Overview, Status> {
-    let (overview, events, routes, signals, nodes, rollouts, jobs) = tokio::join!(
+    let (overview, events, routes, signals, nodes, rollouts, jobs, silences) = tokio::join!(
         api.overview(),
         api.newest_events(),
         api.list_routes(),
@@ -59,6 +61,7 @@ async fn gather(api: &AdminApi) -> Result<Overview, Status> {
         nodes::gather(api),
         rollouts::gather(api),
         resources::gather(api, &JOBS),
+        silences::gather(api, Timestamp::now()),
     );
     let nodes = nodes?;
 
@@ -85,6 +88,7 @@ async fn gather(api: &AdminApi) -> Result<Overview, Status> {
     let known = overview.as_deref().ok();
     Ok(Overview {
         findings: known.map(|known| known.findings.clone()).unwrap_or_default(),
+        silences: silences.unwrap_or_default(),
         leaders_time: known.and_then(|known| known.leader_unix_us).and_then(moment),
         models_count: known.map_or(models.len(), |known| known.models as usize),
         per_second: known.and_then(|known| known.requests_per_second),
@@ -147,7 +151,7 @@ fn show(overview: &Overview, view: &PageContext) -> Markup {
         }
         @if !overview.findings.is_empty() {
             ol.findings {
-                @for found in overview.findings.iter().take(FINDINGS_MAX) { (finding(found, now, view)) }
+                @for found in overview.findings.iter().take(FINDINGS_MAX) { (finding(found, &overview.silences, now, view)) }
             }
             @if overview.findings.len() > FINDINGS_MAX {
                 div.more {
@@ -197,9 +201,10 @@ fn state_label(finding: &Finding) -> (Tone, &'static str) {
     }
 }
 
-fn finding(found: &Finding, now: Timestamp, view: &PageContext) -> Markup {
+fn finding(found: &Finding, silences: &[SilenceRow], now: Timestamp, view: &PageContext) -> Markup {
     let Finding { signal, about, kind, name, severity, .. } = found;
-    let (tone, word) = state_label(found);
+    let (tone, word) =
+        if silences::covers_finding(silences, found) { (Tone::Waits, SILENCED) } else { state_label(found) };
     let about_kind = about.split(' ').next().unwrap_or_default();
     let since = found.since_unix_us.and_then(moment);
     html! {
@@ -213,7 +218,7 @@ fn finding(found: &Finding, now: Timestamp, view: &PageContext) -> Markup {
                         " for " (subject::link(&format!("{kind} {name}"), view))
                     }
                 }
-                p.long { (subject::reason(found)) }
+                p.long { (message(subject::reason(found))) }
                 @if let Some(Change { unix_us, words, .. }) = &found.change {
                     p.soft.long {
                         @if let Some((since, at)) = since.zip(moment(*unix_us)) {

@@ -7,9 +7,10 @@ use starling_proto::admin;
 use tonic::Status;
 
 use super::documents;
+use super::silences::{self, SILENCED};
 use crate::admin_client::AdminApi;
 use crate::frame::{Page, PageRequest};
-use crate::parts::{Tone, command, empty_state, state, wrap_class};
+use crate::parts::{Tone, command, empty_state, message, state, wrap_class};
 use crate::plot::sparkline;
 use crate::rates;
 use crate::table::{ColumnDef, HtmlTable, SortKey};
@@ -142,7 +143,7 @@ pub(super) fn render_state(resource: &ResourceRow) -> Markup {
     let tone = match word.as_str() {
         _ if resource.is_terminating => Some((Tone::Waits, "being deleted")),
         "firing" | "failed" | "failing" | "expired" => Some((Tone::Error, word.as_str())),
-        "pending" | "waiting" | "paused" | "expiring" => Some((Tone::Waits, word.as_str())),
+        "pending" | "waiting" | "paused" | "expiring" | SILENCED => Some((Tone::Waits, word.as_str())),
         "noData" => Some((Tone::Waits, "no data")),
         "noMatch" => Some((Tone::Error, "matches nothing")),
         "noContact" => Some((Tone::Error, "contact unreachable")),
@@ -152,7 +153,7 @@ pub(super) fn render_state(resource: &ResourceRow) -> Markup {
     };
     html! {
         @if let Some((tone, word)) = tone { (state(tone, word)) } @else { span.soft { (word) } }
-        @if !reason.is_empty() { br; span.small.soft.long { (reason) } }
+        @if !reason.is_empty() { br; span.small.soft.long { (message(reason)) } }
     }
 }
 
@@ -183,7 +184,19 @@ pub(crate) async fn jobs(page_request: PageRequest) -> Page {
 }
 
 pub(crate) async fn alerts(page_request: PageRequest) -> Page {
-    let alerts = gather(&page_request.api, &ALERTS).await?;
+    let PageRequest { api, view } = &page_request;
+    let (alerts, silences, overview) =
+        tokio::join!(gather(api, &ALERTS), silences::gather(api, view.now), api.overview());
+    let mut alerts = alerts?;
+    let silences = silences.unwrap_or_default();
+    let findings = overview.iter().flat_map(|overview| &overview.findings);
+    for finding in findings.filter(|finding| silences::covers_finding(&silences, finding)) {
+        let alert =
+            alerts.iter_mut().find(|alert| finding.about.strip_prefix("alert ") == Some(alert.name.as_str()));
+        if let Some(alert) = alert.filter(|alert| alert.status.state == "firing") {
+            SILENCED.clone_into(&mut alert.status.state);
+        }
+    }
     page_request.page(ALERTS.title, &show(&ALERTS, &alerts, &page_request.view))
 }
 

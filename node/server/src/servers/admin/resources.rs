@@ -365,6 +365,16 @@ fn hidden_alert_notice(scope: Scope<'_>, key: &ResourceKey, document: &str) -> O
     }
 }
 
+/// The status of a silence that has no effect. No controller keeps it, so it is computed for each list.
+fn silence_status(scope: Scope<'_>, Declared { key, document, .. }: &Declared) -> Option<String> {
+    if key.kind.as_str() != Silence::NAME {
+        return None;
+    }
+    let notice = hidden_alert_notice(scope, key, document)
+        .or_else(|| notices::on_apply(key, document, scope.state))?;
+    (!notice.is_empty()).then(|| serde_json::json!({ "state": "noMatch", "reason": notice }).to_string())
+}
+
 /// The warning about a team that is applied or deleted.
 fn team_notice(node: &Node, key: &ResourceKey, document: &str) -> Option<String> {
     if key.kind.as_str() != Team::NAME {
@@ -486,7 +496,13 @@ fn one_page(
             let next = last.name.clone();
             return (resources, next);
         }
-        resources.push(visible_resource(declared, &view));
+        let mut resource = visible_resource(declared, &view);
+        if view.access >= Access::Document
+            && let Some(status) = silence_status(Scope { state, models }, declared)
+        {
+            resource.status = status;
+        }
+        resources.push(resource);
     }
 
     (resources, String::new())

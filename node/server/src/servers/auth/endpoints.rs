@@ -214,6 +214,7 @@ const REST_PATHS: &[(Role, &[&str])] = &[
     (Predictor, &["/ui/models/{model}/try"]),
     (Deployer, &["/ui/models/{model}/drift", "/ui/models/{model}/factors", "/ui/models/{model}/route"]),
     (Deployer, &["/ui/alerts/{alert}/silence", "/ui/alerts/{alert}/silences/{silence}/end"]),
+    (Deployer, &["/ui/resources/silences/{silence}/end"]),
     (Deployer, &["/ui/models/{model}/quality"]),
     (Deployer, &["/ui/jobs/{job}/{action}"]),
     (Deployer, &["/ui/logs", "/ui/query", "/ui/query/{file}"]),

@@ -81,15 +81,15 @@ pub(super) fn offer(
     let warning = subject::warning(findings, &model.name, &labels);
     let loses_traffic =
         |label: &str| !labels.contains(&label) && route.weights.iter().any(|it| it.version == label);
-    let rules =
-        route_text::remaining_rules(route, loses_traffic).map(|rules| format!("Afterwards, {rules}."));
+    let rules = route_text::remaining_rules(route, loses_traffic)
+        .map(|rules| format!("After the rollback, {rules}."));
     let versions = model.versions.iter().filter(|version| labels.contains(&version.label.as_str()));
     let loaded = match versions.map(|version| version.loaded_on.len()).min().unwrap_or_default() {
         0 => "The target has to be loaded first, which may take a while.".to_owned(),
         nodes => format!("The target is still loaded on {}.", count_with_noun(nodes, "node")),
     };
     let timing = "Every node applies the change within a second. Requests in progress are completed.";
-    let effect = [warning.as_deref(), Some(loaded.as_str()), Some(timing), rules.as_deref()];
+    let effect = [warning.as_deref(), rules.as_deref(), Some(loaded.as_str()), Some(timing)];
 
     let target_split = describe_split(&weights);
     let action = PageAction {

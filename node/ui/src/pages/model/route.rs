@@ -14,7 +14,7 @@ use super::history::{ModelHistory, labelled};
 use crate::formatting::{count, percent, weight};
 use crate::frame::{PageError, PageRequest};
 use crate::layout;
-use crate::parts::{Tone, command, state};
+use crate::parts::{self, Tone, command, state};
 use crate::view::PageContext;
 
 /// Maximum number of versions with a weight field in the form. Versions with traffic get one even beyond this limit.
@@ -45,7 +45,10 @@ pub(super) fn describe_serving_since(
     let weights = labelled(&newest.weights, model)?;
     let before = past.changes.get(1).and_then(|change| labelled(&change.weights, model));
     Some(html! {
-        (describe_split(&weights)) @if weights.len() == 1 { " has served all requests" }
+        (describe_split(&weights)) @if weights.len() == 1 {
+            " has served all requests"
+            @if model.route.as_ref().is_some_and(|route| !route.rules.is_empty()) { " that match no rule" }
+        }
         " since " (view.time(newest.at))
         @if let Some(before) = before { "; previously " (describe_split(&before)) }
     })
@@ -59,9 +62,14 @@ pub(super) fn confirmation(model: &Model, view: &PageContext) -> Option<Markup> 
         Some(index) => (index, "Rolled back"),
         None => (log_index_in(CHANGED)?, "Traffic split changed"),
     };
-    let now = match route.weights.as_slice() {
-        [only] => format!("{} now serves all requests.", only.version),
-        weights => format!("The traffic split is now {}.", route_text::weights(weights)),
+    let rules =
+        route_text::remaining_rules(route, |label| route.weights.iter().all(|it| it.version != label));
+    let now = match (route.weights.as_slice(), rules) {
+        ([only], None) => format!("{} now serves all requests.", only.version),
+        (weights, None) => format!("The traffic split is now {}.", route_text::weights(weights)),
+        (weights, Some(rules)) => {
+            format!("The traffic split is now {}, but {rules}.", route_text::weights(weights))
+        }
     };
     Some(html! {
         p.notice.long #confirmation role="status" {
@@ -217,7 +225,7 @@ fn refused(model: &Model, typed: &Fields, reason: &str, view: &PageContext) -> M
             h1 { "Traffic split" }
             @if !route.weights.is_empty() { p.long { "Current split: " (route_text::weights(&route.weights)) } }
         } }
-        p.notice.long role="alert" { (state(Tone::Error, "Error")) " " (reason) }
+        p.notice.long role="alert" { (state(Tone::Error, "Error")) " " (parts::message(reason)) }
         (form(model, &route, typed, view))
     }
 }
@@ -235,13 +243,12 @@ pub(crate) async fn set(
     let written = async { api.set_route(route_request(&name, &fields)?).await };
     match written.await {
         Ok(written) => {
-            api.catch_up().await;
             let mut page = view.link(&["models", &name]);
             if written.changed {
                 let done = if is_rollback { ROLLED_BACK } else { CHANGED };
                 page = format!("{page}?{done}={}", written.log_index);
             }
-            Ok(page_request.traffic_moved(&page, &written.notice))
+            page_request.done(&page, &written.notice).await
         }
         Err(status) if is_rollback => Err(status.into()),
         Err(status) => {

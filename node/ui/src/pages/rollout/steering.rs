@@ -207,8 +207,7 @@ async fn done(page_request: &PageRequest, name: &str, answer: WriteResponse) -> 
         let message = format!("Rollout {name} was already in that state. Someone else changed it first.");
         return Err(Status::aborted(message).into());
     }
-    page_request.api.catch_up().await;
-    Ok(page_request.traffic_moved(&page_request.view.link(&["rollouts", name]), &answer.notice))
+    page_request.done(&page_request.view.link(&["rollouts", name]), &answer.notice).await
 }
 
 pub(crate) async fn pause(

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_api::{route_out, route_text};
 use starling_domain::models::Phase;
 use starling_domain::{
     Accepted, Command, Epoch, Model, ModelCommand, ModelName, NodeId, Ordinal, Rejection, RolloutCommand,
@@ -57,8 +58,25 @@ pub(crate) async fn propose(
     } else {
         check_callers(running, caller, &state, &write.command).await?
     };
+    let notice = joined(warning.unwrap_or_default(), remaining_rules(&state, &write.command));
     let accepted = Box::pin(submit_when_loaded(node, caller, write, state)).await?;
-    Ok(WriteResponse { notice: warning.unwrap_or_default(), ..answer(&accepted) })
+    Ok(WriteResponse { notice, ..answer(&accepted) })
+}
+
+/// Warns of rules that keep sending requests to a version whose traffic the command takes away.
+fn remaining_rules(state: &State, command: &Command) -> Option<String> {
+    let after = state.after(command).ok()?;
+    after.models_changed_since(state).into_iter().find_map(|name| {
+        let model = after.models.get(name.as_str())?;
+        let before = state.routes.get(name.as_str())?;
+        let route = after.routes.get(name.as_str())?;
+        let loses_traffic = |label: &str| {
+            let mut losers =
+                before.weights.iter().filter(|(ordinal, _)| pending_weight(route, *ordinal) == 0);
+            losers.any(|(ordinal, _)| self::label(model, *ordinal) == label)
+        };
+        route_text::remaining_rules(&route_out::route(model, route), loses_traffic)
+    })
 }
 
 /// Asks the nodes to load the versions that gain traffic, and submits the command once all are loaded. Refuses it if
