@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_domain::rollouts::spec::{RewardKind, Strategy};
-use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
+use starling_domain::rollouts::{MANUAL_PROMOTION_REASON, RolloutOutcome, RolloutPhase};
 use starling_domain::{Model, NodeId, Ordinal, PartsPerMillion, Rollout};
 use starling_statistics::verdict::{Reason, StreakDecision, TestResult, Verdict};
 
@@ -155,7 +155,8 @@ fn difference(
     Some(ArmDifference { value, lower: finite(lower), upper: finite(upper), lift })
 }
 
-/// Once an experiment has finished, its outcome counts, whatever rewards arrive later.
+/// If an experiment has concluded by itself, its outcome counts, whatever rewards arrive later. A user's choice is no
+/// verdict, so an experiment that a user has ended keeps the result of the analysis.
 fn winner(rollout: &Rollout, plan: &RolloutPlan) -> Option<Ordinal> {
     if rollout.spec.arms().is_empty() {
         return None;
@@ -164,13 +165,16 @@ fn winner(rollout: &Rollout, plan: &RolloutPlan) -> Option<Ordinal> {
         ArmsAnalysis::Experiment(analysis) if analysis.control_wins() => Some(rollout.stable()),
         _ => None,
     };
-    if let RolloutPhase::Finished { ending, .. } = &rollout.phase {
-        return match ending {
+    if let RolloutPhase::Finished { ending, reason, .. } = &rollout.phase
+        && reason != MANUAL_PROMOTION_REASON
+    {
+        match ending {
             // `after` holds the final weights, which give all traffic to the promoted version.
-            RolloutOutcome::Promoted => rollout.after.first().map(|(version, _)| *version),
-            RolloutOutcome::Completed => winning_control,
-            _ => None,
-        };
+            RolloutOutcome::Promoted => return rollout.after.first().map(|(version, _)| *version),
+            RolloutOutcome::Completed => return winning_control,
+            RolloutOutcome::RolledBack => return None,
+            RolloutOutcome::Aborted | RolloutOutcome::Undone => {}
+        }
     }
     match &plan.arms {
         ArmsAnalysis::None => None,
@@ -255,7 +259,7 @@ fn reward_estimates(
 
 #[cfg(test)]
 mod tests {
-    use starling_domain::RolloutCommand;
+    use starling_domain::{RolloutCommand, VersionRef};
 
     use super::super::testing::{CANDIDATE, STABLE, World, canary, experiment, spec};
     use super::*;
@@ -288,6 +292,24 @@ mod tests {
             let winners: Vec<_> =
                 versions.iter().filter(|arm| arm.is_winner).map(|arm| arm.version).collect();
             assert_eq!(winners, [winner]);
+        }
+    }
+
+    #[test]
+    fn a_user_who_ends_a_test_does_not_change_its_winner() {
+        for is_aborted in [true, false] {
+            let mut world = World::start(spec(Strategy::AbTest(experiment(&[500_000, 500_000])), vec![]));
+            world.conversions(STABLE, 6_400, 1_280);
+            world.conversions(CANDIDATE, 6_400, 1_920);
+            let name = world.rollout().name.clone();
+            let command = if is_aborted {
+                RolloutCommand::Abort { name, reason: String::new() }
+            } else {
+                RolloutCommand::Promote { name, full: false, winner: Some(VersionRef::Ordinal(STABLE)) }
+            };
+            world.apply(command).unwrap();
+            let plan = world.look();
+            assert_eq!(winner(&world.rollout(), &plan), Some(CANDIDATE), "aborted: {is_aborted}");
         }
     }
 

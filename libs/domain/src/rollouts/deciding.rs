@@ -19,6 +19,9 @@ use super::{
     RolloutPhase, SECOND_FORMAT_SINCE, STRATA_MAX, Weights,
 };
 
+/// The reason of a step that a user has forced with `promote`.
+pub const MANUAL_PROMOTION_REASON: &str = "promoted by a person";
+
 pub(super) type DecideResult = Result<Vec<Event>, Rejection>;
 
 pub(in super::super) fn decide(
@@ -92,7 +95,6 @@ fn resume(state: &State, name: &RolloutName) -> DecideResult {
 }
 
 fn promote(state: &State, name: &RolloutName, full: bool, winner: Option<&VersionRef>) -> DecideResult {
-    const MANUAL_PROMOTION_REASON: &str = "promoted by a person";
     let rollout = unfinished(state, name)?;
     if !rollout.spec.arms().is_empty() {
         let model = model_of(state, rollout)?;

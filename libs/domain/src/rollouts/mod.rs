@@ -37,6 +37,7 @@ pub use check::{
 pub use commands::{RolloutCommand, RolloutEvent};
 pub use credits::Credits;
 pub use custom_metric::{CUSTOM_METRICS_SINCE, CustomMetricName, InvalidMetricName};
+pub use deciding::MANUAL_PROMOTION_REASON;
 pub(super) use deciding::{decide, require_no_owner};
 pub(super) use evolving::{epoch_started, evolve, stage_in_force};
 pub(super) use finished::forget_unneeded;

@@ -12,7 +12,7 @@ use tonic::Status;
 use crate::admin_client::AdminApi;
 use crate::formatting::moment;
 use crate::frame::{Page, PageRequest};
-use crate::parts::{Tone, command, empty_state, state, wrap_class};
+use crate::parts::{Tone, command, empty_state, message, state, wrap_class};
 use crate::table::{ColumnDef, HtmlTable, SortKey};
 use crate::view::PageContext;
 
@@ -101,7 +101,7 @@ impl RolloutRow {
         let (tone, state_label) = self.state_label();
         html! {
             @if let Some(tone) = tone { (state(tone, state_label)) } @else { span.soft { (state_label) } }
-            @if !self.reason.is_empty() { br; span.small.soft.long { (self.reason) } }
+            @if !self.reason.is_empty() { br; span.small.soft.long { (message(&self.reason)) } }
         }
     }
 }
@@ -148,7 +148,7 @@ pub(super) async fn gather(api: &AdminApi) -> Result<Vec<RolloutRow>, Status> {
 }
 
 /// Marks the running rollouts that wait for a user, which only the leader knows.
-fn mark_waiting(rollouts: &mut [RolloutRow], findings: &[Finding]) {
+pub(super) fn mark_waiting(rollouts: &mut [RolloutRow], findings: &[Finding]) {
     let waiting = findings.iter().filter(|finding| finding.signal == Signal::RolloutHeld.name());
     let waiting: HashMap<&str, &String> =
         waiting.map(|finding| (finding.name.as_str(), &finding.why)).collect();

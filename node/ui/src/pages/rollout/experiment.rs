@@ -1,6 +1,7 @@
 //! Shows the result of an A/B test: the winner, and each arm's difference from the control over time.
 
 use maud::{Markup, html};
+use starling_domain::rollouts::MANUAL_PROMOTION_REASON;
 use starling_proto::admin::rollout_reward::Kind;
 use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{AbTestStrategy, GateSeries, Rollout, RolloutHappening, RolloutVersion};
@@ -47,11 +48,7 @@ pub(super) fn show(
             section #result {
                 header { h2 { "A/B test result" } }
                 p.long {
-                    @match rollout.versions.iter().find(|arm| arm.winner) {
-                        Some(arm) => { (state(Tone::Passes, "Winner")) " " b { (arm.version) } ". " }
-                        None if rollout.finished_unix_us > 0 => "The test ended without a winner. ",
-                        None => "There is no winner yet. ",
-                    }
+                    (verdict(rollout, happened))
                     span.soft {
                         "The plots show the difference in the mean reward from the control, " (control) ". "
                         @if lower_is_better { "Lower is better." } @else { "Higher is better." }
@@ -64,6 +61,24 @@ pub(super) fn show(
                 }
             }
         }
+    }
+}
+
+/// States the result of the analysis, and then the decision of a user who has ended the test.
+fn verdict(rollout: &Rollout, happened: &[RolloutHappening]) -> Markup {
+    let promotion = happened.iter().find(|event| event.why == MANUAL_PROMOTION_REASON);
+    let promotion = promotion.and_then(|event| Some((&event.principal, &event.weights.first()?.version)));
+    let winner = rollout.versions.iter().find(|arm| arm.winner).map(|arm| &arm.version);
+    html! {
+        @match winner {
+            Some(winner) if promotion.is_some_and(|(_, promoted)| promoted != winner) => {
+                "The test favored " b { (winner) } ". "
+            }
+            Some(winner) => { (state(Tone::Passes, "Winner")) " " b { (winner) } ". " }
+            None if rollout.finished_unix_us > 0 => "The test ended without a winner. ",
+            None => "There is no winner yet. ",
+        }
+        @if let Some((user, promoted)) = promotion { (user) " promoted " (promoted) ". " }
     }
 }
 

@@ -12,7 +12,7 @@ use tonic::Status;
 use crate::admin_client::AdminApi;
 use crate::cache::BoundedCache;
 use crate::formatting::{moment, weight};
-use crate::parts::heading;
+use crate::parts::{heading, message};
 use crate::view::PageContext;
 
 /// Maximum number of events that are shown.
@@ -76,7 +76,7 @@ fn item(happening: &RolloutHappening, view: &PageContext) -> Markup {
             span.long {
                 (event(happening))
                 @if !happening.weights.is_empty() { ", " (weights(&happening.weights)) }
-                @if !happening.why.is_empty() { ": " (happening.why) }
+                @if !happening.why.is_empty() { ": " (message(&happening.why)) }
                 " " span.soft { (happening.principal) }
                 @if !numbers.is_empty() { br; span.soft.small { (numbers.join("; ")) } }
             }

@@ -15,8 +15,8 @@ pub(crate) use history::RolloutHistoryCache;
 use maud::{Markup, html};
 use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{
-    Finding, GateHistoryRequest, GateHistoryResponse, GetRolloutRequest, Rollout, RolloutArm,
-    RolloutHappening, RolloutPhase, RolloutSpec,
+    Finding, GateHistoryRequest, GateHistoryResponse, GetRolloutRequest, ListRequest, Model, Rollout,
+    RolloutArm, RolloutHappening, RolloutPhase, RolloutSpec,
 };
 use tonic::{Code, Status};
 
@@ -24,6 +24,7 @@ use super::rollouts;
 use crate::admin_client::AdminApi;
 use crate::formatting::moment;
 use crate::frame::{Page, PageRequest};
+use crate::parts::message;
 use crate::view::PageContext;
 
 /// Timeout for the leader's response. `page.js` gives up after ten seconds.
@@ -37,6 +38,8 @@ struct RolloutData {
     /// The newest events first.
     history: Result<Arc<Vec<RolloutHappening>>, Status>,
     findings: Vec<Finding>,
+    /// Fetched only for a finished rollout, whose versions and route may have changed since.
+    model: Option<Model>,
 }
 
 async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
@@ -53,7 +56,15 @@ async fn gather(api: &AdminApi, name: &str) -> Result<RolloutData, Status> {
     let (result, gates, overview) =
         tokio::join!(result, in_time(api.gate_history(gates)), in_time(api.overview()));
     let (rollout, history) = result?;
+    let model = match &rollout.spec {
+        Some(spec) if rollout.phase() == RolloutPhase::Finished => {
+            let request = ListRequest { model: spec.model.clone(), stale: true, ..ListRequest::default() };
+            api.list_models(request).await.ok().and_then(|mut found| found.models.pop())
+        }
+        _ => None,
+    };
     Ok(RolloutData {
+        model,
         rollout,
         gates,
         history,
@@ -96,21 +107,29 @@ fn stable(rollout: &Rollout) -> &str {
     rollout.spec.as_ref().map_or("", |spec| spec.from.as_str())
 }
 
+/// The API names a deleted version by its ordinal, which would read like a label.
+fn version_name(model: Option<&Model>, label: &str) -> String {
+    let is_deleted = model.is_some_and(|model| model.versions.iter().all(|version| version.label != label));
+    if is_deleted { format!("deleted version {label}") } else { label.to_owned() }
+}
+
 /// Describes the strategy. Returns the text before the model's name and the text after it.
-fn plan(spec: &RolloutSpec) -> (&'static str, String) {
-    let from = &spec.from;
+fn plan(spec: &RolloutSpec, model: Option<&Model>) -> (&'static str, String) {
+    let name = |label: &str| version_name(model, label);
+    let from = name(&spec.from);
     let arms = |arms: &[RolloutArm]| {
-        let versions: Vec<&str> = arms.iter().map(|arm| arm.version.as_str()).collect();
+        let versions: Vec<String> = arms.iter().map(|arm| name(&arm.version)).collect();
         format!(" with {}", versions.join(", "))
     };
     match &spec.strategy {
         Some(Strategy::BlueGreen(plan)) => {
-            ("A blue-green switch of ", format!(", from {from} to {}", plan.to))
+            ("A blue-green switch of ", format!(", from {from} to {}", name(&plan.to)))
         }
-        Some(Strategy::Canary(plan)) => ("A canary of ", format!(", from {from} to {}", plan.to)),
-        Some(Strategy::Shadow(plan)) => {
-            ("A shadow of ", format!(": {from} serves, and {} gets mirrored requests to compare", plan.to))
-        }
+        Some(Strategy::Canary(plan)) => ("A canary of ", format!(", from {from} to {}", name(&plan.to))),
+        Some(Strategy::Shadow(plan)) => (
+            "A shadow of ",
+            format!(": {from} serves, and {} gets mirrored requests to compare", name(&plan.to)),
+        ),
         Some(Strategy::AbTest(plan)) => ("An A/B test of ", arms(&plan.arms)),
         Some(Strategy::Bandit(plan)) => ("A bandit of ", arms(&plan.arms)),
         None => ("A rollout of ", String::new()),
@@ -118,11 +137,11 @@ fn plan(spec: &RolloutSpec) -> (&'static str, String) {
 }
 
 fn show(known: &RolloutData, view: &PageContext) -> Markup {
-    let RolloutData { rollout, gates, history, findings } = known;
+    let RolloutData { rollout, gates, history, model, .. } = known;
     let happened = history.as_deref().map_or(&[][..], Vec::as_slice);
     let differences = gates.as_ref().map_or(&[][..], |gates| gates.differences.as_slice());
     html! {
-        (lead(rollout, findings, view))
+        (lead(known, view))
         (stages::show(rollout, happened, view))
         (next(rollout))
         @if !rollout.problem.is_empty() {
@@ -130,20 +149,22 @@ fn show(known: &RolloutData, view: &PageContext) -> Markup {
         }
         (experiment::show(rollout, differences, happened, view))
         (evidence::show(rollout, gates, happened, view))
-        (versions::show(rollout, view))
+        (versions::show(rollout, model.as_ref(), view))
         (history::show(&rollout.name, history, view))
     }
 }
 
-fn lead(rollout: &Rollout, findings: &[Finding], view: &PageContext) -> Markup {
+fn lead(RolloutData { rollout, findings, model, .. }: &RolloutData, view: &PageContext) -> Markup {
     let spec = rollout.spec.clone().unwrap_or_default();
-    let (kind, versions) = plan(&spec);
+    let (kind, versions) = plan(&spec, model.as_ref());
+    let mut row = rollouts::RolloutRow::from(rollout.clone());
+    rollouts::mark_waiting(std::slice::from_mut(&mut row), findings);
     html! {
         div.lead {
             div {
                 p.way { a href=(view.link(&["rollouts"])) { "Rollouts" } " /" }
                 h1.long { (rollout.name) }
-                p { (rollouts::RolloutRow::from(rollout.clone()).state()) }
+                p { (row.state()) }
                 p.long {
                     (kind) a href=(view.link(&["models", &spec.model])) { (spec.model) } (versions) "."
                     @if let Some(started) = moment(rollout.started_unix_us) {
@@ -156,7 +177,7 @@ fn lead(rollout: &Rollout, findings: &[Finding], view: &PageContext) -> Markup {
                 }
                 @for line in spec.description.lines() { p.long { (line) } }
             }
-            (steering::actions(rollout, findings, view))
+            (steering::actions(rollout, model.as_ref(), findings, view))
         }
     }
 }
@@ -167,10 +188,10 @@ fn next(rollout: &Rollout) -> Markup {
     html! {
         @if let Some(next) = next {
             div.after #next {
-                p.long { "Next: " (next.what) }
+                p.long { "Next: " (message(&next.what)) }
                 @if !next.waits_for.is_empty() {
                     p.soft { "Waiting for" }
-                    ul.plain { @for what in &next.waits_for { li.soft.long { (what) } } }
+                    ul.plain { @for what in &next.waits_for { li.soft.long { (message(what)) } } }
                 }
             }
         }

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use jiff::Timestamp;
 use maud::{Markup, html};
+use starling_domain::rollouts::MANUAL_PROMOTION_REASON;
 use starling_proto::admin::{Rollout, RolloutEnding, RolloutHappening, RolloutStage, StageKind};
 use starling_resources::duration;
 
@@ -24,7 +25,7 @@ pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &Page
             ol.steps {
                 @for index in visible.clone() {
                     @if let Some(stage) = rollout.stages.get(index) {
-                        @let (state, text) = state(rollout, index, stage);
+                        @let (state, text) = state(rollout, index, stage, happened);
                         li class=[(state == StageState::Done).then_some("done")]
                             aria-current=[(state == StageState::Present).then_some("step")] {
                             b { (label(rollout, stage)) }
@@ -49,16 +50,32 @@ enum StageState {
     Open,
 }
 
-fn state(rollout: &Rollout, index: usize, stage: &RolloutStage) -> (StageState, String) {
+fn state(
+    rollout: &Rollout,
+    index: usize,
+    stage: &RolloutStage,
+    happened: &[RolloutHappening],
+) -> (StageState, String) {
     let present = rollout.stage as usize;
     match rollout.ending() {
-        _ if index < present => (StageState::Done, "passed".to_owned()),
+        _ if index < present => (StageState::Done, outcome(happened, index)),
         _ if index > present => (StageState::Open, length(stage)),
         RolloutEnding::None => (StageState::Present, "now".to_owned()),
         RolloutEnding::Promoted | RolloutEnding::Completed | RolloutEnding::Undone => {
-            (StageState::Done, "passed".to_owned())
+            (StageState::Done, outcome(happened, index))
         }
         RolloutEnding::RolledBack | RolloutEnding::Aborted => (StageState::Open, "ended here".to_owned()),
+    }
+}
+
+/// Describes how a stage was left: by its checks, or by a user's promotion. `happened` has the newest events first.
+fn outcome(happened: &[RolloutHappening], index: usize) -> String {
+    let leaves_stage = |event: &&RolloutHappening| {
+        event.ending() != RolloutEnding::None || event.stage.is_some_and(|stage| stage as usize > index)
+    };
+    match happened.iter().rfind(leaves_stage) {
+        Some(event) if event.why == MANUAL_PROMOTION_REASON => format!("skipped by {}", event.principal),
+        _ => "passed".to_owned(),
     }
 }
 

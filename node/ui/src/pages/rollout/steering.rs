@@ -5,9 +5,10 @@ use axum::extract::{Form, Path};
 use axum::response::Response;
 use maud::{Markup, html};
 use serde::Deserialize;
+use starling_api::rollback::LOST;
 use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{
-    AbortRolloutRequest, Finding, PromoteRolloutRequest, Rollout, RolloutEnding, RolloutPhase,
+    AbortRolloutRequest, Finding, Model, PromoteRolloutRequest, Rollback, Rollout, RolloutPhase,
     RolloutRequest, RolloutVersion, StageKind, WriteResponse,
 };
 use tonic::Status;
@@ -53,7 +54,13 @@ impl Offer {
     }
 }
 
-pub(super) fn actions(rollout: &Rollout, findings: &[Finding], view: &PageContext) -> Markup {
+pub(super) fn actions(
+    rollout: &Rollout,
+    model: Option<&Model>,
+    findings: &[Finding],
+    view: &PageContext,
+) -> Markup {
+    let offers = offers(rollout, model.and_then(|model| model.rollback.as_ref()));
     let model = rollout.spec.as_ref().map_or("", |spec| spec.model.as_str());
     let with_warning = |offer: Offer| {
         let gaining_traffic = match offer.verb {
@@ -67,14 +74,14 @@ pub(super) fn actions(rollout: &Rollout, findings: &[Finding], view: &PageContex
             None => offer,
         }
     };
-    html! { div.actions { @for offer in offers(rollout).into_iter().map(with_warning) { (offer.show(rollout, view)) } } }
+    html! { div.actions { @for offer in offers.into_iter().map(with_warning) { (offer.show(rollout, view)) } } }
 }
 
-fn offers(rollout: &Rollout) -> Vec<Offer> {
+fn offers(rollout: &Rollout, rollback: Option<&Rollback>) -> Vec<Offer> {
     let stable = stable(rollout);
     if rollout.phase() == RolloutPhase::Finished {
-        // Only a promotion has changed the route permanently.
-        let undo = (rollout.ending() == RolloutEnding::Promoted).then(|| Offer {
+        let can_be_undone = rollback.is_some_and(|it| it.rollout == rollout.name && it.availability != LOST);
+        let undo = can_be_undone.then(|| Offer {
             verb: "undo",
             call: "UndoRollout",
             button: "Roll back".to_owned(),
@@ -174,6 +181,13 @@ pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &PageContext
     }
     let name = &rollout.name;
     let version = &arm.version;
+    let effect = match rollout.versions.iter().find(|other| other.winner) {
+        Some(winner) if !arm.winner => {
+            format!("The test favors {}, not {version}. This ends the experiment.", winner.version)
+        }
+        Some(_) => "This ends the experiment.".to_owned(),
+        None => "There is no winner yet. This ends the experiment.".to_owned(),
+    };
     let action = PageAction {
         id: format!("promote-{version}"),
         call: "PromoteRollout",
@@ -181,7 +195,7 @@ pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &PageContext
         button: "Promote",
         class: if arm.winner { "main" } else { "" },
         question: format!("Send all traffic to {version}?"),
-        effect: "This ends the experiment.",
+        effect: &effect,
         command: format!("starling rollout promote {name} --winner {version}"),
         seen: Some(("revision", rollout.revision)),
     };

@@ -71,6 +71,7 @@ fn version(version: &str, arm: &str) -> RolloutVersion {
 fn known(rollout: Rollout) -> RolloutData {
     RolloutData {
         findings: Vec::new(),
+        model: None,
         rollout,
         gates: Ok(GateHistoryResponse::default()),
         history: Ok(Arc::default()),
@@ -136,6 +137,7 @@ fn a_canary_that_waits_for_a_person_shows_its_stages_evidence_and_history() {
     };
     let known = RolloutData {
         findings: Vec::new(),
+        model: None,
         rollout: Rollout {
             phase: RolloutPhase::Held.into(),
             why: "errorRate could not tell".into(),
@@ -318,7 +320,11 @@ fn one_that_is_over_can_be_undone_if_it_was_promoted() {
         stage,
         ..canary()
     };
-    let page = render(&known(over(RolloutEnding::Promoted, 3)), Role::Deployer);
+    let mut promoted = known(over(RolloutEnding::Promoted, 3));
+    assert!(!render(&promoted, Role::Deployer).contains("<form"), "the model's rollback names no rollout");
+    let rollback = starling_proto::admin::Rollback { rollout: NAME.into(), ..Default::default() };
+    promoted.model = Some(Model { rollback: Some(rollback), ..Model::default() });
+    let page = render(&promoted, Role::Deployer);
     assert_has(
         &page,
         &["promoted</span>", ", finished ", "<b>100%</b>passed", "The traffic split becomes v8 100% again."],
@@ -337,7 +343,7 @@ fn an_unavailable_part_shows_its_error_and_the_rest_is_rendered() {
         weights: vec![weighted("v8", 750_000), weighted("v9", 250_000)],
         ..canary()
     };
-    let known = RolloutData { findings: Vec::new(), rollout, gates: Err(silent()), history: Err(silent()) };
+    let known = RolloutData { gates: Err(silent()), history: Err(silent()), ..known(rollout) };
     assert_has(
         &render(&known, Role::Viewer),
         &[

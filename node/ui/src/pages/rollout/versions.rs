@@ -2,9 +2,9 @@
 
 use maud::{Markup, html};
 use starling_api::rollout_text::number;
-use starling_proto::admin::{Rollout, RolloutVersion};
+use starling_proto::admin::{Model, Rollout, RolloutVersion};
 
-use super::{candidate, experiment, steering};
+use super::{candidate, experiment, steering, version_name};
 use crate::formatting::{count, latency, percent, weight};
 use crate::parts::{Tone, state};
 use crate::table::{ColumnDef, HtmlTable, SortKey};
@@ -13,6 +13,7 @@ use crate::view::PageContext;
 struct Row<'a> {
     rollout: &'a Rollout,
     version: RolloutVersion,
+    name: String,
     /// Whether the leader has reported the version's metrics. Otherwise only the weight is known.
     is_counted: bool,
 }
@@ -35,7 +36,7 @@ fn column<'a>(
     ColumnDef { title, class, key: |_| SortKey::Nothing, cell }
 }
 
-pub(super) fn show(rollout: &Rollout, view: &PageContext) -> Markup {
+pub(super) fn show(rollout: &Rollout, model: Option<&Model>, view: &PageContext) -> Markup {
     let is_counted = !rollout.versions.is_empty();
     let mut versions = rollout.versions.clone();
     if !is_counted {
@@ -46,13 +47,15 @@ pub(super) fn show(rollout: &Rollout, view: &PageContext) -> Markup {
         }));
     }
 
-    let rows: Vec<Row<'_>> =
-        versions.into_iter().map(|version| Row { rollout, version, is_counted }).collect();
+    let rows: Vec<Row<'_>> = versions
+        .into_iter()
+        .map(|version| Row { rollout, name: version_name(model, &version.version), version, is_counted })
+        .collect();
 
     // On a phone, the rewards and buttons of an experiment leave no room for its requests.
     let request_class = if candidate(rollout).is_empty() { "num wide" } else { "num" };
     let columns = [
-        column("Version", "", |row, _| Some(name(&row.version))),
+        column("Version", "", |row, _| Some(name(row))),
         column("Traffic", "num", |row, _| Some(html! { (weight(row.version.weight_ppm)) })),
         column("Requests", request_class, |row, _| row.counted(|version| Some(count(version.requests)))),
         column("Error rate", request_class, |row, _| {
@@ -93,9 +96,9 @@ pub(super) fn show(rollout: &Rollout, view: &PageContext) -> Markup {
     }
 }
 
-fn name(version: &RolloutVersion) -> Markup {
+fn name(Row { version, name, .. }: &Row<'_>) -> Markup {
     html! {
-        (version.version)
+        (name)
         @if !version.arm.is_empty() && version.arm != version.version { " " span.soft { (version.arm) } }
         @if version.quarantined { " " (state(Tone::Error, "quarantined")) }
         @if version.winner { br; (state(Tone::Passes, "winner")) }
