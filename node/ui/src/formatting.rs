@@ -33,10 +33,17 @@ pub(crate) fn number(number: f64) -> String {
     }
 }
 
-/// A measured share such as `41%` or `2.3%`.
+/// A measured share such as `41%`, `2.3%` or `99.56%`. Only none of something is `0%`, and only all of it `100%`.
 pub(crate) fn percent(share: f64) -> String {
     let percent = share * 100.0;
-    if percent >= 10.0 { format!("{percent:.0}%") } else { format!("{}%", number(percent)) }
+    match percent {
+        0.0 => "0%".to_owned(),
+        0.0..0.0001 => "<0.0001%".to_owned(),
+        99.5..99.9999 => format!("{percent:.*}%", 1 + (-(100.0 - percent).log10()).ceil() as usize),
+        99.9999..100.0 => ">99.9999%".to_owned(),
+        10.0.. => format!("{percent:.0}%"),
+        _ => format!("{}%", number(percent)),
+    }
 }
 
 /// A weight such as `12.5%`, in full.
@@ -91,6 +98,8 @@ mod tests {
         let formatted = [0.0, 0.018, 0.4, 6.24, 96.54, 511.4, 12_345.6].map(number);
         assert_eq!(formatted, ["0", "0.02", "0.4", "6.2", "96.5", "511", "12\u{202f}346"]);
         assert_eq!([0.0, 0.0002, 0.023, 0.412, 1.0].map(percent), ["0%", "0.02%", "2.3%", "41%", "100%"]);
+        let extremes = [1e-9, 0.994, 448.0 / 450.0, 0.999_96, 1.0 - 1e-9].map(percent);
+        assert_eq!(extremes, ["<0.0001%", "99%", "99.56%", "99.9960%", ">99.9999%"]);
         assert_eq!([1_000_000, 125_000, 0].map(weight), ["100%", "12.5%", "0%"]);
         assert_eq!([850.0, 6_240.0, 24_000.0].map(latency), ["850 µs", "6.2 ms", "24.0 ms"]);
     }

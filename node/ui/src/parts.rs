@@ -2,6 +2,8 @@
 
 use maud::{Markup, html};
 
+use super::formatting::count;
+
 const FULL_NAME_BYTES_MAX: usize = 24;
 
 /// Shape and colour next to the word of a state. Healthy states have neither, so that the others stand out.
@@ -75,6 +77,15 @@ pub(crate) fn heading(title: &str, cli_command: &str) -> Markup {
 /// Placeholder for an empty list, with the command that fills it.
 pub(crate) fn empty_state(reason: &str, create_command: &str) -> Markup {
     html! { p.soft { (reason) } (command(create_command)) }
+}
+
+/// Notes that only some `items` are visible, such as `6 of 8 series`. `rest` leads to the others.
+pub(crate) fn excerpt_note(visible: usize, total: usize, items: &str, rest: &Markup) -> Markup {
+    html! {
+        @if visible < total {
+            p.more.soft { "Showing " (count(visible as u64)) " of " (count(total as u64)) " " (items) ". " (rest) }
+        }
+    }
 }
 
 /// A usage bar for a share from 0 to 1.

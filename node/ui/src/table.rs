@@ -48,8 +48,8 @@ impl<Row> HtmlTable<'_, Row> {
         html! {
             @if rows.len() > PAGE_ROWS || !filter.is_empty() {
                 form.fields {
-                    @if !view.parameter("sort").is_empty() {
-                        input type="hidden" name="sort" value=(view.parameter("sort"));
+                    @for (name, value) in view.parameters().filter(|(name, _)| !["filter", "page"].contains(name)) {
+                        input type="hidden" name=(name) value=(value);
                     }
                     label { "Filter" input type="search" name="filter" value=(filter); }
                 }

@@ -110,7 +110,7 @@ impl PageContext {
         self.parameters().find(|(known, _)| *known == name).map_or("", |(_, value)| value)
     }
 
-    fn parameters(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(super) fn parameters(&self) -> impl Iterator<Item = (&str, &str)> {
         self.query.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 

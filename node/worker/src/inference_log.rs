@@ -59,9 +59,10 @@ pub fn run() -> Result<(), ScoringError> {
 async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
     let rows = match request {
         LogWork::Query { sql, tables, labels, hash_keys, format, out, keeps_nan, .. } => {
+            let floats_as_strings = format == AnswerFormat::Display;
             let format = match format {
                 AnswerFormat::Table => None,
-                AnswerFormat::Json => Some(sink::SinkFormat::Ndjson),
+                AnswerFormat::Json | AnswerFormat::Display => Some(sink::SinkFormat::Ndjson),
                 AnswerFormat::Csv => Some(sink::SinkFormat::Csv),
                 AnswerFormat::Parquet => Some(sink::SinkFormat::Parquet),
             };
@@ -78,6 +79,7 @@ async fn execute(request: LogWork) -> Result<LogWorkReply, RowsError> {
                 named,
                 elsewhere,
                 keeps_nan,
+                floats_as_strings,
             };
 
             let recordings: Vec<_> = recordings.collect();

@@ -101,6 +101,8 @@ pub struct ExtraTables {
     /// The rows go to a model or to drift detection. So a logged NaN is NULL only in filters, and no number becomes a
     /// string.
     pub keeps_nan: bool,
+    /// Columns of floats are written as strings, because JSON has no NaN.
+    pub floats_as_strings: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -230,7 +232,8 @@ pub async fn write_query_result(
     let mut rows = rows.execute_stream().await.map_err(planning_error)?;
     let mut writer = Writer::new(format, &schema, out)?;
     while let Some(batch) = rows.next().await {
-        writer.write(flatten(batch?, &stars, extra.keeps_nan)?)?;
+        let batch = flatten(batch?, &stars, extra.keeps_nan)?;
+        writer.write(if extra.floats_as_strings { format_floats(&batch)? } else { batch })?;
     }
 
     let column = |field: &FieldRef| (field.name().clone(), type_name(field.data_type()).to_owned());
@@ -254,6 +257,15 @@ fn models_of_label_joins(sql: &str, labels_name: &str, recordings: &[LoggedTable
     let needs_all = tables.contains(PREDICTIONS) || tables.contains("information_schema");
     let is_named = |model: &String| tables.contains(model) || tables.contains(&shadowed::second_name(model));
     (!needs_all).then(|| models.filter(is_named).collect())
+}
+
+fn format_floats(batch: &RecordBatch) -> Result<RecordBatch, RowsError> {
+    let mut columns = Vec::new();
+    for (field, column) in batch.schema_ref().fields().iter().zip(batch.columns()) {
+        let data_type = if field.data_type().is_floating() { &DataType::Utf8 } else { field.data_type() };
+        columns.push((field.name(), datafusion::arrow::compute::cast(column, data_type)?));
+    }
+    Ok(if columns.is_empty() { batch.clone() } else { RecordBatch::try_from_iter(columns)? })
 }
 
 fn type_name(data_type: &DataType) -> &'static str {

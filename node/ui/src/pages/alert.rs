@@ -18,7 +18,7 @@ use super::resources::{self, ALERTS, ResourceRow};
 use super::silences::{self, SILENCED, SilenceRow};
 use crate::admin_client::AdminApi;
 use crate::frame::{Page, PageRequest};
-use crate::parts::{Tone, heading, state};
+use crate::parts::{Tone, excerpt_note, heading, state};
 use crate::section::or_error;
 use crate::table::{ColumnDef, HtmlTable, SortKey};
 use crate::view::PageContext;
@@ -197,9 +197,7 @@ fn show(alert: &Alert, view: &PageContext) -> Markup {
             section {
                 (heading("Active", &format!("starling describe alert {name}")))
                 (EPISODES.excerpt(&alert.episodes[..alert.episodes.len().min(DISPLAYED_MAX)], view))
-                @if alert.episodes.len() > DISPLAYED_MAX {
-                    p.more.soft { "And " (alert.episodes.len() - DISPLAYED_MAX) " more." }
-                }
+                (excerpt_note(DISPLAYED_MAX, alert.episodes.len(), "subjects", &html! { "The command above lists all of them." }))
             }
         }
         (or_error(&alert.silences, |held| silences::list(name, held, view)))

@@ -17,7 +17,7 @@ use super::{models, nodes, resources, rollouts};
 use crate::admin_client::AdminApi;
 use crate::formatting::{count_with_noun, duration, moment, number};
 use crate::frame::{Page, PageRequest};
-use crate::parts::{Tone, command, heading, message, state};
+use crate::parts::{Tone, command, excerpt_note, heading, message, state};
 use crate::subject;
 use crate::view::PageContext;
 
@@ -153,11 +153,7 @@ fn show(overview: &Overview, view: &PageContext) -> Markup {
             ol.findings {
                 @for found in overview.findings.iter().take(FINDINGS_MAX) { (finding(found, &overview.silences, now, view)) }
             }
-            @if overview.findings.len() > FINDINGS_MAX {
-                div.more {
-                    (overview.findings.len() - FINDINGS_MAX) " more " (command("starling status -o wide"))
-                }
-            }
+            (excerpt_note(FINDINGS_MAX, overview.findings.len(), "items", &message("`starling status -o wide` lists all of them.")))
         }
         @if overview.models_count == 0 && overview.problem.is_none() {
             (first_steps(overview.nodes.len()))
@@ -319,6 +315,8 @@ fn under_way(overview: &Overview, view: &PageContext) -> Markup {
                 }
             }
         }
+        (excerpt_note(DISPLAYED_MAX, overview.rollouts.len(), "rollouts", &html! { a href=(view.link(&["rollouts"])) { "All rollouts" } }))
+        (excerpt_note(DISPLAYED_MAX, overview.jobs.len(), "jobs", &html! { a href=(view.link(&["jobs"])) { "All jobs" } }))
     }
 }
 

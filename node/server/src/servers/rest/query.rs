@@ -48,7 +48,7 @@ pub(super) async fn answer(
     })?;
     let content_type = match query.format {
         AnswerFormat::Table => "text/plain; charset=utf-8",
-        AnswerFormat::Json => "application/json",
+        AnswerFormat::Json | AnswerFormat::Display => "application/json",
         AnswerFormat::Csv => "text/csv; charset=utf-8",
         AnswerFormat::Parquet => "application/vnd.apache.parquet",
     };

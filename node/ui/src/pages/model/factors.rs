@@ -13,7 +13,7 @@ use super::find;
 use super::try_it::loaded;
 use crate::frame::{Page, PageRequest};
 use crate::layout;
-use crate::parts::{bar, command};
+use crate::parts::{bar, command, excerpt_note};
 use crate::section::or_error;
 use crate::view::PageContext;
 
@@ -79,6 +79,7 @@ fn table(versions: &[OfVersion]) -> Markup {
                 }
             }
         }
+        (excerpt_note(INPUTS_MAX, newest.means.len(), "inputs", &html! { "The command above lists all of them." }))
         @if !newest.without.is_empty() {
             p.soft { "Without " (newest.without.join(", ")) ", which the inference log excludes." }
         }

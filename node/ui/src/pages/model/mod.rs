@@ -51,7 +51,7 @@ use crate::subject;
 use crate::view::{PageContext, encoded};
 
 /// Maximum number of failure reasons that are listed.
-const ERRORS_MAX: u32 = 10;
+const ERRORS_MAX: usize = 10;
 
 /// The data of the page. Each part has its own error, so the others can still be shown.
 struct Model {
@@ -88,7 +88,7 @@ async fn find(api: &AdminApi, name: &str) -> Result<admin::Model, Status> {
 
 async fn gather(api: &AdminApi, name: &str, span: &TimeRange, view: &PageContext) -> Result<Model, Status> {
     let model = find(api, name).await?;
-    let errors = ListErrorsRequest { model: name.to_owned(), limit: ERRORS_MAX };
+    let errors = ListErrorsRequest { model: name.to_owned(), limit: 0 };
     let (
         overview,
         route,
@@ -192,7 +192,7 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
                     @for finding in findings { (render_finding(finding, name, now, view)) }
                 }))
                 @if let Some(since) = route::describe_serving_since(model, model_history, view) { p { (since) } }
-                @if let Some(target) = &model.rollback { p.long { "Rollback target: " (starling_api::rollback::summary(target)) "." } }
+                @if let Some(target) = &model.rollback { p.long { "Rollback target: " (parts::message(&starling_api::rollback::summary(target))) "." } }
                 div.after { (or_error(&page.signals, |signals| latest::show(signals, name, &format!("{name} {busiest}")))) }
                 (report_links(name, page.has_factors, view))
             }
@@ -215,7 +215,7 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
                 (or_error(&page.errors, |errors| reasons(errors, name, page.is_recorded, view)))
             }
         }
-        section {
+        section #versions {
             (heading("Versions", &format!("starling get versions {name}")))
             @if versions.is_empty() {
                 (empty_state("This model has no versions.", &format!("starling model push {name} model.onnx")))
@@ -301,7 +301,7 @@ fn reasons(errors: &ListErrorsResponse, name: &str, is_recorded: bool, view: &Pa
                     th.num.wide scope="col" { "Last seen" }
                 } }
                 tbody {
-                    @for error in &errors.errors {
+                    @for error in errors.errors.iter().take(ERRORS_MAX) {
                         tr {
                             td.long {
                                 (error.text)
@@ -317,6 +317,7 @@ fn reasons(errors: &ListErrorsResponse, name: &str, is_recorded: bool, view: &Pa
                     }
                 }
             }
+            (parts::excerpt_note(ERRORS_MAX, errors.errors.len(), "reasons", &parts::message("`starling logs` has the others.")))
             @if is_recorded && view.may("Query") {
                 p.more {
                     a href=(format!("{}?sql={}", view.link(&["query"]), encoded(&inputs_sql))) {

@@ -12,6 +12,7 @@ use starling_tensors::spreadsheet::marked;
 
 use super::history::{ModelHistory, labelled};
 use crate::formatting::{number, weight};
+use crate::parts::excerpt_note;
 use crate::plot::{COLOURS, Plot, PlotLine, colour};
 use crate::span::TimeRange;
 use crate::view::PageContext;
@@ -152,6 +153,10 @@ pub(super) fn show(
 ) -> Markup {
     let visible = visible_versions(series, model);
     let changes = changes(past, model, series);
+    let is_active = |label: &str| {
+        weight_of(model, label) > 0 || values(series, RATE, label).iter().any(|rate| *rate > 0.0)
+    };
+    let active = model.versions.iter().filter(|version| is_active(&version.label)).count();
 
     let changed_at = changed_within_last_step(past, series);
     let legend = |metric: &PlottedMetric| -> Vec<String> {
@@ -166,6 +171,7 @@ pub(super) fn show(
         div.plots {
             @for metric in &PLOTTED_METRICS { (metric.show(series, &visible, &legend(metric), limits, &changes, view)) }
         }
+        (excerpt_note(VERSIONS_MAX, active, "versions with traffic", &html! { a href="#versions" { "The table has the others." } }))
         @if let Some(at) = changed_at {
             p.more.soft {
                 "The traffic split changed at " (view.exact_time(at))

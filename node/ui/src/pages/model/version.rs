@@ -9,7 +9,7 @@ use tonic::Status;
 use super::super::logs;
 use super::history::{self, PushEvent};
 use super::try_it::describe_type;
-use super::{ERRORS_MAX, find, is_recorded, latest, reasons};
+use super::{find, is_recorded, latest, reasons};
 use crate::formatting::weight;
 use crate::frame::{Page, PageRequest};
 use crate::parts::{self, Tone, command, state};
@@ -32,7 +32,6 @@ pub(crate) async fn page(page_request: PageRequest, Path((name, label)): Path<(S
 
     let errors = errors.map(|mut errors| {
         errors.errors.retain(|error| error.version == label);
-        errors.errors.truncate(ERRORS_MAX as usize);
         errors
     });
 

@@ -146,9 +146,10 @@ impl VersionRow {
                 br;
                 span.small.soft.long {
                     "not on " (missing.node_id) ": "
-                    @if missing.reason.is_empty() { "loading" } @else { (missing.reason) }
+                    @if missing.reason.is_empty() { "loading" } @else { (parts::message(&missing.reason)) }
                 }
             }
+            (parts::excerpt_note(MISSING_DISPLAYED_MAX, self.missing_on.len(), "nodes without it", &html! { "The version's page has all of them." }))
         }
     }
 }

@@ -8,14 +8,15 @@ use maud::{Markup, html};
 use serde_json::Value;
 
 use super::answer::{QueryResult, moment};
-use crate::plot::{Plot, PlotLine};
+use crate::parts::excerpt_note;
+use crate::plot::{COLOURS, Plot, PlotLine, colour};
 use crate::view::PageContext;
 
 /// Maximum number of steps of a plot.
 const STEPS_MAX: i64 = 2_000;
 /// Maximum number of plots, and of lines in each.
 const PLOTS_MAX: usize = 3;
-const LINES_MAX: usize = 6;
+const LINES_MAX: usize = COLOURS.len();
 
 /// Plot of one column.
 #[derive(Debug, PartialEq)]
@@ -63,7 +64,7 @@ fn extract_plots(answer: &QueryResult) -> Option<(Steps, Vec<ColumnPlot>)> {
         .filter(|column| has_type(*column, &["text", "boolean", "integer", "number"]))
         .partition(|column| has_type(*column, &["text", "boolean"]));
     let mut plots = Vec::new();
-    for column in numbers.into_iter().take(PLOTS_MAX) {
+    for column in numbers {
         let mut lines: BTreeMap<String, Vec<Option<f64>>> = BTreeMap::new();
         for (row, time) in answer.rows.iter().zip(&times) {
             let name: Vec<String> = names.iter().filter_map(|name| row.get(*name)).map(cell_text).collect();
@@ -73,17 +74,21 @@ fn extract_plots(answer: &QueryResult) -> Option<(Steps, Vec<ColumnPlot>)> {
             if slot.is_some() {
                 return None;
             }
-            *slot = row.get(column).and_then(Value::as_f64);
+            *slot = row.get(column).and_then(finite_number);
         }
 
         let sum = |values: &[Option<f64>]| values.iter().flatten().sum::<f64>();
         let mut lines: Vec<_> = lines.into_iter().collect();
         lines.sort_by(|(_, one), (_, other)| sum(other).total_cmp(&sum(one)));
-        lines.truncate(LINES_MAX);
         plots.push(ColumnPlot { title: answer.columns[column].name.clone(), lines });
     }
 
     Some((steps, plots))
+}
+
+/// Floats arrive as strings.
+fn finite_number(cell: &Value) -> Option<f64> {
+    cell.as_f64().or_else(|| cell.as_str()?.parse().ok()).filter(|number| number.is_finite())
 }
 
 fn cell_text(cell: &Value) -> String {
@@ -97,13 +102,21 @@ fn cell_text(cell: &Value) -> String {
 /// Plots a result that is a time series. Renders nothing for other results.
 pub(super) fn show(answer: &QueryResult, view: &PageContext) -> Markup {
     let Some((steps, plots)) = extract_plots(answer) else { return Markup::default() };
-    html! { @for plotted in &plots { (plot(steps, plotted, view)) } }
+    let rest = html! { a href="#rows" { "The table has the others." } };
+    html! {
+        @for plotted in plots.iter().take(PLOTS_MAX) {
+            (plot(steps, plotted, view))
+            (excerpt_note(LINES_MAX, plotted.lines.len(), "series, those with the largest sums", &rest))
+        }
+        (excerpt_note(PLOTS_MAX, plots.len(), "numeric columns as plots", &rest))
+    }
 }
 
 fn plot(steps: Steps, ColumnPlot { title, lines }: &ColumnPlot, view: &PageContext) -> Markup {
+    let lines = &lines[..lines.len().min(LINES_MAX)];
     let drawn = lines.iter().enumerate().map(|(index, (name, values))| PlotLine {
         name,
-        class: if index == 0 { "new" } else { "other" },
+        class: if lines.len() == 1 { "new" } else { colour(index) },
         values,
         band: &[],
     });

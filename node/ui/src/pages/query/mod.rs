@@ -24,7 +24,7 @@ use tables::QueryTables;
 use tonic::Status;
 
 use crate::admin_client::AdminApi;
-use crate::formatting::{count, count_with_noun};
+use crate::formatting::count_with_noun;
 use crate::frame::{Page, PageError, PageRequest};
 use crate::view::PageContext;
 use crate::{layout, parts};
@@ -70,7 +70,7 @@ pub(super) fn is_user_initiated(headers: &HeaderMap) -> bool {
 
 async fn run(api: &AdminApi, sql: &str) -> Result<QueryResult, Status> {
     let api_request =
-        QueryRequest { sql: sql.to_owned(), format: AnswerFormat::Json.into(), keep_nan: false };
+        QueryRequest { sql: sql.to_owned(), format: AnswerFormat::Display.into(), keep_nan: false };
     answer::read(api.query(api_request).await?).await
 }
 
@@ -129,7 +129,7 @@ fn render_result(answer: &QueryResult, took: Duration, view: &PageContext) -> Ma
             }
             (lines::show(answer, view))
             @if visible > 0 {
-                div.scroll.after tabindex="0" role="region" aria-label="Rows" {
+                div.scroll.after #rows tabindex="0" role="region" aria-label="Rows" {
                     table {
                         thead { tr {
                             @for column in &answer.columns {
@@ -148,13 +148,9 @@ fn render_result(answer: &QueryResult, took: Duration, view: &PageContext) -> Ma
                     }
                 }
             }
-            @for note in &answer.notes { p.more.wait { (note) } }
-            p.more.soft {
-                @if answer.count > visible as u64 {
-                    "These are the first " (count(visible as u64)) ". The downloads contain all rows. "
-                }
-                "It took " (format!("{:.1}", took.as_secs_f64())) " s."
-            }
+            @for note in &answer.notes { p.more.wait { (parts::message(note)) } }
+            (parts::excerpt_note(visible, answer.count as usize, "rows", &html! { "The downloads contain all rows." }))
+            p.more.soft { "It took " (format!("{:.1}", took.as_secs_f64())) " s." }
         }
     }
 }
@@ -175,7 +171,6 @@ fn cell(column: &Column, value: &Value, view: &PageContext) -> Markup {
             return html! { a href=(view.link(&["decisions", id])) { (id) } };
         }
         Value::String(text) => text.clone(),
-        Value::Number(number) => number.as_u64().map_or_else(|| number.to_string(), count),
         other => other.to_string(),
     };
     match text.char_indices().nth(CHARACTERS_MAX) {
@@ -278,11 +273,11 @@ mod tests {
             "<h2>28\u{202f}950 rows</h2>",
             "<a href=\"./query/csv?sql=SELECT%20%27%3Cb%3E%26%22%27\">CSV</a>",
             "<th scope=\"col\">&lt;b&gt;&amp;&quot;</th><th scope=\"col\" class=\"num\">n</th>",
-            ">14:31:00</time></td><td>&lt;i&gt;&amp;&quot;</td><td class=\"num\">31\u{202f}200</td>",
+            ">14:31:00</time></td><td>&lt;i&gt;&amp;&quot;</td><td class=\"num\">31200</td>",
             "<td>{&quot;a&quot;:null}</td>",
             "x…</td><td class=\"num\">-0.5</td><td>[1]</td>",
             "node 3 is unavailable",
-            "These are the first 2.",
+            "Showing 2 of 28\u{202f}950 rows.",
             "It took 0.2 s.",
             "no &lt;tables&gt;",
         ] {

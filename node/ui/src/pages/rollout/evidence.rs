@@ -180,8 +180,9 @@ impl GateUnit {
 
     pub(super) fn format_value(self, value: f64) -> String {
         let value = value * self.factor;
-        // Two decimals are enough, except for small numbers.
-        number(if value.abs() >= 1.0 { (value * 100.0).round() / 100.0 } else { value }) + self.suffix
+        // Two decimals are enough, except for small numbers and for those that would become 100%.
+        let rounded = (value * 100.0).round() / 100.0;
+        number(if value.abs() >= 1.0 && rounded != 100.0 { rounded } else { value }) + self.suffix
     }
 }
 

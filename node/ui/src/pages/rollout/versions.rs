@@ -6,7 +6,7 @@ use starling_proto::admin::{Model, Rollout, RolloutVersion};
 
 use super::{candidate, experiment, steering, version_name};
 use crate::formatting::{count, latency, percent, weight};
-use crate::parts::{Tone, state};
+use crate::parts::{Tone, command, state};
 use crate::table::{ColumnDef, HtmlTable, SortKey};
 use crate::view::PageContext;
 
@@ -52,8 +52,9 @@ pub(super) fn show(rollout: &Rollout, model: Option<&Model>, view: &PageContext)
         .map(|version| Row { rollout, name: version_name(model, &version.version), version, is_counted })
         .collect();
 
-    // On a phone, the rewards and buttons of an experiment leave no room for its requests.
-    let request_class = if candidate(rollout).is_empty() { "num wide" } else { "num" };
+    // On a phone, the rewards and buttons of an experiment, or a shadow's agreement, leave no space for the requests.
+    let is_crowded = candidate(rollout).is_empty() || rows.iter().any(|row| row.version.copies.is_some());
+    let request_class = if is_crowded { "num wide" } else { "num" };
     let columns = [
         column("Version", "", |row, _| Some(name(row))),
         column("Traffic", "num", |row, _| Some(html! { (weight(row.version.weight_ppm)) })),
@@ -75,10 +76,14 @@ pub(super) fn show(rollout: &Rollout, model: Option<&Model>, view: &PageContext)
             row.counted(|version| version.copies.map(|copies| count(copies.compared)))
         }),
         column("Agreement", "num", |row, _| {
-            row.counted(|version| version.copies.and_then(|copies| share(copies.agreed, copies.compared)))
+            let copies = row.version.copies?;
+            Some(html! { (count(copies.agreed)) " (" (share(copies.agreed, copies.compared)?) ")" })
         }),
         column("Failed copies", "num wide", |row, _| {
             row.counted(|version| version.copies.map(|copies| count(copies.errors)))
+        }),
+        column("Dropped copies", "num wide", |row, _| {
+            row.counted(|version| version.copies.map(|copies| count(copies.dropped)))
         }),
         column("", "num", |row, view| steering::winner(row.rollout, &row.version, view)),
     ];
@@ -91,6 +96,12 @@ pub(super) fn show(rollout: &Rollout, model: Option<&Model>, view: &PageContext)
             section {
                 header { h2 { "Versions" } }
                 (table.excerpt(&rows, view))
+                @for Row { version, .. } in &rows {
+                    @if let Some((spec, copies)) = rollout.spec.as_ref().zip(version.copies) && copies.agreed < copies.compared {
+                        p.more.soft { "To see the requests on which " (version.version) " disagreed:" }
+                        (command(&format!("starling rollout examples {} --version {}", spec.model, version.version)))
+                    }
+                }
             }
         }
     }
@@ -98,7 +109,7 @@ pub(super) fn show(rollout: &Rollout, model: Option<&Model>, view: &PageContext)
 
 fn name(Row { version, name, .. }: &Row<'_>) -> Markup {
     html! {
-        (name)
+        @if *name == version.version { (name) } @else { span.long { (name) } }
         @if !version.arm.is_empty() && version.arm != version.version { " " span.soft { (version.arm) } }
         @if version.quarantined { " " (state(Tone::Error, "quarantined")) }
         @if version.winner { br; (state(Tone::Passes, "winner")) }

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use maud::{Markup, html};
 use starling_proto::admin::{ClassQuality, CurvePoint};
 
+use crate::parts::excerpt_note;
 use crate::plot::{COLOURS, colour};
 
 struct CurveKind {
@@ -30,16 +31,16 @@ const PRECISION_RECALL: CurveKind = CurveKind {
 
 pub(super) fn show(classes: &[ClassQuality]) -> Markup {
     let mut drawn: Vec<&ClassQuality> = classes.iter().filter(|class| !class.curve.is_empty()).collect();
-    let is_cut = drawn.len() > COLOURS.len();
-    if is_cut {
+    let total = drawn.len();
+    if total > COLOURS.len() {
         drawn.sort_by_key(|class| Reverse(class.labeled));
         drawn.truncate(COLOURS.len());
     }
-    html! { @if !drawn.is_empty() { (ROC.show(&drawn, is_cut)) (PRECISION_RECALL.show(&drawn, is_cut)) } }
+    html! { @if !drawn.is_empty() { (ROC.show(&drawn, total)) (PRECISION_RECALL.show(&drawn, total)) } }
 }
 
 impl CurveKind {
-    fn show(&self, classes: &[&ClassQuality], is_cut: bool) -> Markup {
+    fn show(&self, classes: &[&ClassQuality], total: usize) -> Markup {
         let is_roc = self.area == ROC.area;
         let path = |class: &ClassQuality| {
             // Before the first point nothing is predicted to be of the class.
@@ -81,10 +82,8 @@ impl CurveKind {
                     text y="50%" dy="-4" { "50% " (self.axes[1]) }
                 }
                 div.times { span { "0%" } span { (self.axes[0]) } span { "100%" } }
-                p.more.soft {
-                    "The legend has the area under each curve."
-                    @if is_cut { " The " (classes.len()) " most frequent classes are drawn." }
-                }
+                p.more.soft { "The legend has the area under each curve." }
+                (excerpt_note(classes.len(), total, "classes, the most frequent ones", &html! {}))
             }
         }
     }

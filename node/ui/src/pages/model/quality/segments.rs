@@ -1,5 +1,6 @@
 //! Lists the segments that have got worse, and then those that are worst compared with all rows of their version.
 
+use jiff::Timestamp;
 use maud::{Markup, html};
 use starling_proto::admin::{QualityGroup, QualityResponse};
 use starling_resources::metric_names::find_metric;
@@ -9,14 +10,19 @@ use super::super::report::TimeAxis;
 use super::decline::{self, Decline, History};
 use super::{as_loss, cell, estimate, number, time, title};
 use crate::formatting::{count, count_with_noun};
-use crate::parts::{Tone, state};
+use crate::parts::{self, Tone, excerpt_note, state};
 use crate::plot::{Plot, PlotLine};
+use crate::table::{ColumnDef, HtmlTable, SortKey};
 use crate::view::PageContext;
 
-const SEGMENTS_MAX: usize = 8;
+/// Maximum number of segments that get a plot.
+const PLOTS_MAX: usize = 8;
 
 struct Ranked<'a> {
     segment: &'a QualityGroup,
+    /// Such as `country = DE v2`.
+    name: String,
+    metric: &'a str,
     /// The value of the metric over all rows of the segment's version.
     overall: f64,
     /// How much worse the segment is than its version; negative if it is better.
@@ -25,11 +31,13 @@ struct Ranked<'a> {
     is_clearly_worse: bool,
     history: History,
     decline: Option<Decline>,
+    /// Start of the period in which the decline began.
+    declined_at: Option<Timestamp>,
 }
 
 /// Sorts the segments that have declined over time first, and then those that are clearly worse than their version,
 /// so that small, noisy segments do not push them out of the list.
-fn rank<'a>(measured: &'a QualityResponse, metric: &str, axis: &TimeAxis) -> Vec<Ranked<'a>> {
+fn rank<'a>(measured: &'a QualityResponse, metric: &'a str, axis: &TimeAxis) -> Vec<Ranked<'a>> {
     let ideal = find_metric(measured, metric).map_or(Ideal::Larger, Metric::ideal);
     let ranked = |segment: &'a QualityGroup| {
         let overall =
@@ -37,8 +45,12 @@ fn rank<'a>(measured: &'a QualityResponse, metric: &str, axis: &TimeAxis) -> Vec
         let own = as_loss(ideal, estimate(segment, metric)?);
         let all = as_loss(ideal, overall);
         let history = decline::history(measured, segment, metric, axis);
+        let decline = decline::find(&history, ideal);
         Some(Ranked {
-            decline: decline::find(&history, ideal),
+            name: format!("{} = {} {}", segment.segment, segment.segment_value, segment.version),
+            metric,
+            decline,
+            declined_at: decline.map(|decline| time(axis.periods[decline.since].0)),
             history,
             segment,
             overall: overall.value,
@@ -57,9 +69,9 @@ fn rank<'a>(measured: &'a QualityResponse, metric: &str, axis: &TimeAxis) -> Vec
     ranked
 }
 
-/// A plot for each listed segment that has an estimate in several periods.
-fn histories(worst: &[&Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageContext) -> Markup {
-    let plot = |Ranked { segment, history, decline, .. }: &Ranked<'_>| {
+/// Plots the worst segments that have an estimate in several periods.
+fn histories(ranked: &[Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageContext) -> Markup {
+    let plot = |Ranked { segment, history, declined_at, .. }: &Ranked<'_>| {
         let values: Vec<Option<f64>> =
             history.iter().map(|period| period.map(|(estimate, _)| estimate.value)).collect();
         let band: Vec<(f64, f64)> = history
@@ -68,7 +80,7 @@ fn histories(worst: &[&Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageCo
             .collect();
         let name = format!("{} = {}", segment.segment, segment.segment_value);
         // An unlabeled marker at the start of the period in which the decline began.
-        let changes = Vec::from_iter(decline.map(|decline| (time(axis.periods[decline.since].0), "")));
+        let changes = Vec::from_iter(declined_at.map(|at| (at, "")));
         let plot = Plot {
             title: &name,
             alt_text: &format!("{} over time where {name}", title(metric)),
@@ -83,66 +95,62 @@ fn histories(worst: &[&Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageCo
         let multiplier = 1.0;
         plot.show_within(&super::value_range(metric, multiplier), view)
     };
-    let drawn: Vec<&&Ranked<'_>> =
-        worst.iter().filter(|ranked| ranked.history.iter().flatten().count() > 1).collect();
-    html! { @if !drawn.is_empty() { div.plots.after { @for ranked in drawn { (plot(ranked)) } } } }
+    let drawn = Vec::from_iter(ranked.iter().filter(|ranked| ranked.history.iter().flatten().count() > 1));
+    html! {
+        @if !drawn.is_empty() { div.plots.after { @for ranked in drawn.iter().take(PLOTS_MAX) { (plot(ranked)) } } }
+        (excerpt_note(PLOTS_MAX, drawn.len(), "segments as plots", &html! { a href="#segments" { "The table has the others." } }))
+    }
+}
+
+fn segment_cell(ranked: &Ranked<'_>, view: &PageContext) -> Markup {
+    let Ranked { segment, metric, is_clearly_worse, decline, declined_at, .. } = ranked;
+    html! {
+        span.long { (segment.segment) " = " (segment.segment_value) }
+        @if *is_clearly_worse { " " (state(Tone::Waits, "worse")) }
+        @if let Some((Decline { before, after, .. }, since)) = decline.zip(*declined_at) {
+            br;
+            (state(Tone::Waits, "got worse")) " "
+            span.interval {
+                "from " (number(metric, before)) " to " (number(metric, after)) " since " (view.time(since))
+            }
+        }
+    }
+}
+
+fn column<'a>(
+    title: &'static str,
+    class: &'static str,
+    cell: fn(&Ranked<'a>, &PageContext) -> Option<Markup>,
+) -> ColumnDef<Ranked<'a>> {
+    ColumnDef { title, class, key: |_| SortKey::Nothing, cell }
 }
 
 pub(super) fn show(measured: &QualityResponse, metric: &str, axis: &TimeAxis, view: &PageContext) -> Markup {
     let ranked = rank(measured, metric, axis);
     let unknown = measured.segments.len() - ranked.len();
-    let worst: Vec<&Ranked<'_>> = ranked
-        .iter()
-        .filter(|ranked| ranked.excess_loss > 0.0 || ranked.decline.is_some())
-        .take(SEGMENTS_MAX)
-        .collect();
-    let note = html! { p.more.soft {
-        @if worst.is_empty() && !ranked.is_empty() { "No segment is worse than its version as a whole. " }
-        @if ranked.iter().any(|ranked| ranked.decline.is_some()) { "A segment got worse if its later periods are clearly worse than its earlier ones, including those of earlier versions. " }
-        @if ranked.iter().any(|ranked| ranked.is_clearly_worse) { "A segment is marked as worse if its interval and that of the whole version do not overlap. " }
-        @if unknown > 0 { "This metric is unknown for " (count_with_noun(unknown, "segment")) " with too few labels; a longer time range has more." }
-    } };
+    let columns = [
+        column("Segment", "", |row, view| Some(segment_cell(row, view))),
+        column("Version", "", |row, _| Some(parts::name(&row.segment.version))),
+        column("Estimate", "", |row, _| Some(cell(row.segment, row.metric))),
+        column("Whole version", "num wide", |row, _| Some(html! { (number(row.metric, row.overall)) })),
+        column("Labeled rows", "num wide", |row, _| Some(html! { (count(row.segment.labeled)) })),
+    ];
+    let table: HtmlTable<'_, Ranked<'_>> =
+        HtmlTable { kind: "segment", columns: &columns, name: |row| &row.name };
 
     html! {
-        @if !worst.is_empty() {
-            section {
-                header { h2 { "Worst segments" } }
-                table.estimates {
-                    thead { tr {
-                        th scope="col" { "Segment" }
-                        th scope="col" { "Version" }
-                        th scope="col" { (title(metric)) }
-                        th.num.wide scope="col" { "Whole version" }
-                        th.num.wide scope="col" { "Labeled rows" }
-                    } }
-                    tbody {
-                        @for Ranked { segment, overall, is_clearly_worse, decline, .. } in &worst {
-                            tr {
-                                th.long scope="row" {
-                                    (segment.segment) " = " (segment.segment_value)
-                                    @if *is_clearly_worse { " " (state(Tone::Waits, "worse")) }
-                                    @if let Some(Decline { since, before, after, .. }) = decline {
-                                        br;
-                                        (state(Tone::Waits, "got worse")) " "
-                                        span.interval {
-                                            "from " (number(metric, *before)) " to " (number(metric, *after))
-                                            " since " (view.time(time(axis.periods[*since].0)))
-                                        }
-                                    }
-                                }
-                                td.long { (segment.version) }
-                                td { (cell(segment, metric)) }
-                                td.num.wide { (number(metric, *overall)) }
-                                td.num.wide { (count(segment.labeled)) }
-                            }
-                        }
-                    }
+        @if !measured.segments.is_empty() {
+            section #segments {
+                header { h2 { (title(metric)) ": worst segments first" } }
+                @if !ranked.is_empty() { div.estimates { (table.list(&ranked, view)) } }
+                (histories(&ranked, metric, axis, view))
+                p.more.soft {
+                    "Each segment is compared with all rows of its version. "
+                    @if ranked.iter().any(|ranked| ranked.decline.is_some()) { "A segment got worse if its later periods are clearly worse than its earlier ones, including those of earlier versions. " }
+                    @if ranked.iter().any(|ranked| ranked.is_clearly_worse) { "A segment is marked as worse if its interval and that of the whole version do not overlap. " }
+                    @if unknown > 0 { "This metric is unknown for " (count_with_noun(unknown, "segment")) " with too few labels; a longer time range has more." }
                 }
-                (histories(&worst, metric, axis, view))
-                (note)
             }
-        } @else if !measured.segments.is_empty() {
-            (note)
         }
     }
 }
