@@ -54,7 +54,7 @@ impl PageAction<'_> {
         if !view.may(self.call) {
             let least = least_role(self.call).unwrap_or(Role::Admin);
             return html! {
-                div.soft.small { (self.button) " requires the role " (least) "." (command(&self.command)) }
+                div.soft.small { p { (self.button) " requires the role " (least) "." } (command(&self.command)) }
             };
         }
 
@@ -64,7 +64,7 @@ impl PageAction<'_> {
             button type="button" class=[class] popovertarget=(id) { (self.button) }
             div.ask id=(id) popover {
                 h2 { (self.question) }
-                p { (self.effect) }
+                p { (message(self.effect)) }
                 (command(&self.command))
                 form method="post" action=(self.to) {
                     input type="hidden" name="request" value=(Uuid::now_v7());

@@ -56,6 +56,15 @@ pub(crate) fn latency(micros: f64) -> String {
     if micros < 1_000.0 { format!("{micros:.0} µs") } else { format!("{} ms", number(micros / 1_000.0)) }
 }
 
+/// A size such as `27.2 KiB`.
+pub(crate) fn size(bytes: u64) -> String {
+    let units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    match units.into_iter().find(|(_, unit_bytes)| bytes >= *unit_bytes) {
+        Some((unit, unit_bytes)) => format!("{} {unit}", number(bytes as f64 / unit_bytes as f64)),
+        None => format!("{bytes} B"),
+    }
+}
+
 /// A time such as `14 min`.
 pub(crate) fn duration(time: SignedDuration) -> String {
     const MINUTE: i64 = 60;
@@ -101,6 +110,7 @@ mod tests {
         let extremes = [1e-9, 0.994, 448.0 / 450.0, 0.999_96, 1.0 - 1e-9].map(percent);
         assert_eq!(extremes, ["<0.0001%", "99%", "99.56%", "99.9960%", ">99.9999%"]);
         assert_eq!([1_000_000, 125_000, 0].map(weight), ["100%", "12.5%", "0%"]);
+        assert_eq!([900, 27_826, 3 << 30].map(size), ["900 B", "27.2 KiB", "3.0 GiB"]);
         assert_eq!([850.0, 6_240.0, 24_000.0].map(latency), ["850 µs", "6.2 ms", "24.0 ms"]);
     }
 

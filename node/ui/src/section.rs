@@ -6,6 +6,6 @@ use tonic::Status;
 pub(super) fn or_error<T>(answer: &Result<T, Status>, show: impl FnOnce(&T) -> Markup) -> Markup {
     match answer {
         Ok(answer) => show(answer),
-        Err(status) => html! { p.soft.long { (status.message()) } },
+        Err(status) => html! { p.soft.long { (super::parts::message(status.message())) } },
     }
 }

@@ -72,7 +72,7 @@ pub(super) fn decide_experiment(
         open.extend(require_first_response(input, winner));
         open.extend(input.unreported());
         let reason = format!(
-            "{label} is better than {}: {}",
+            "{label} is better than {} {}",
             input.label(rollout.stable()),
             advantage(analysis, winner)
         );
@@ -234,11 +234,14 @@ fn advantage(analysis: &experiment_analysis::ExperimentAnalysis, version: Ordina
     let index = analysis.arms.iter().position(|arm| *arm == version);
     let result = analysis.outcome.arms.iter().find(|result| Some(result.arm) == index);
     let Some(Ok(comparison)) = result.map(|result| &result.comparison) else { return String::new() };
+    // Three significant digits of the advantage are enough, also for its bounds.
+    let scale = 10_f64.powf((2.0 - comparison.advantage.abs().log10().floor()).clamp(0.0, 12.0));
+    let rounded = |value: f64| number((value * scale).round() / scale);
     format!(
         "by {} ({} to {})",
-        number(comparison.advantage),
-        number(comparison.interval.lower()),
-        number(comparison.interval.upper())
+        rounded(comparison.advantage),
+        rounded(comparison.interval.lower()),
+        rounded(comparison.interval.upper())
     )
 }
 

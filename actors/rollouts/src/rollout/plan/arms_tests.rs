@@ -46,7 +46,7 @@ fn the_better_arm_of_a_test_wins_and_the_event_reports_the_margin() {
     world.conversions(STABLE, 3_000, 1_500);
     world.conversions(CANDIDATE, 3_000, 2_100);
     let plan = world.step();
-    assert!(plan.next.what.starts_with("v2 is promoted: v2 is better than v1: by 0.1"), "{}", plan.next.what);
+    assert!(plan.next.what.starts_with("v2 is promoted: v2 is better than v1 by 0.1"), "{}", plan.next.what);
     assert_eq!((ending(&world), weight(&world, CANDIDATE)), (Some(RolloutOutcome::Promoted), 1_000_000));
     let evidence = &world.rollout().evidence;
     assert_eq!((evidence[0].what.as_str(), evidence[0].version), ("rewardDifference", Some(CANDIDATE)));

@@ -30,7 +30,11 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         .then(|| format!("approval: `starling rollout promote {}`", rollout.name));
 
     let mut waits_for: Vec<String> = Vec::new();
-    waits_for.extend(not_before.map(|left| format!("{} s to pass", left.as_secs_f64().ceil())));
+    waits_for.extend(not_before.map(|left| match left.as_secs_f64().ceil() {
+        seconds @ ..120.0 => format!("{seconds} s to pass"),
+        seconds @ ..7_200.0 => format!("{} min to pass", (seconds / 60.0).ceil()),
+        seconds => format!("{:.1} h to pass", seconds / 3_600.0),
+    }));
     waits_for.extend(approval.clone());
     waits_for.extend(too_few.clone());
     waits_for.extend(open.iter().cloned());

@@ -277,7 +277,7 @@ fn render_finding(finding: &Finding, model: &str, now: Timestamp, view: &PageCon
             @if finding.kind == "caller" { (Vec::from_iter(subject::callers(finding)).join(", ")) ": " }
             @if is_alert { (subject::link(&finding.about, view)) ": " }
             @if !versions.is_empty() { "version " (versions.join(", ")) ": " }
-            (subject::reason(finding))
+            (parts::message(subject::reason(finding)))
             @if let Some(since) = finding.since_unix_us.and_then(moment) {
                 ", for " (duration(now.duration_since(since)))
             }

@@ -3,14 +3,13 @@
 use axum::extract::Path;
 use maud::{Markup, html};
 use starling_proto::admin::{self, ListErrorsRequest, Tensor};
-use starling_resources::units::format_bytes;
 use tonic::Status;
 
 use super::super::logs;
 use super::history::{self, PushEvent};
 use super::try_it::describe_type;
 use super::{find, is_recorded, latest, reasons};
-use crate::formatting::weight;
+use crate::formatting::{size, weight};
 use crate::frame::{Page, PageRequest};
 use crate::parts::{self, Tone, command, state};
 use crate::section::or_error;
@@ -45,8 +44,8 @@ pub(crate) async fn page(page_request: PageRequest, Path((name, label)): Path<(S
                     a.long href=(view.link(&["models", &name])) { (name) } " /"
                 }
                 h1.long { (label) }
-                @if version.phase == "failed" { p.long { (state(Tone::Error, "cannot be loaded")) " " (version.reason) } }
-                @for warning in &version.warnings { p.long { (state(Tone::Waits, "warning")) " " (warning) } }
+                @if version.phase == "failed" { p.long { (state(Tone::Error, "cannot be loaded")) " " (parts::message(&version.reason)) } }
+                @for warning in &version.warnings { p.long { (state(Tone::Waits, "warning")) " " (parts::message(warning)) } }
             }
             (command(&format!("starling describe version {name} {label}")))
         }
@@ -102,7 +101,7 @@ fn facts(
                 }
             }))
             @if let Some(push) = pushed { (row("Pushed", html! { (view.time_with_zone(push.at)) " by " (push.user()) })) }
-            (row("Size", html! { (format_bytes(version.size_bytes)) }))
+            (row("Size", html! { (size(version.size_bytes)) }))
             (row("SHA-256", html! { code.long { (version.sha256) } }))
             (row("Engine", html! { (engine) }))
             @for packages in &version.packages { (row("Packages", html! { (packages) })) }
