@@ -109,7 +109,9 @@ class PageTest(unittest.TestCase):
 
     def open_dialog(self, page, button, within="main"):
         page.locator(within).get_by_role("button", name=button, exact=True).first.click()
-        return page.locator(".ask:popover-open")
+        dialog = page.locator(".ask:popover-open")
+        expect(dialog).to_have_css("white-space", "normal")
+        return dialog
 
     def confirm(self, dialog):
         """Returns the command that the dialog has printed."""
@@ -189,7 +191,7 @@ class RollbackTest(PageTest):
         echo_model("ruled", "v2", "v3")
         rule = {"name": "internal", "when": [{"metadata": "x-team", "equals": "internal"}], "version": "v3"}
         node.apply("Model", "ruled", {"route": {"v3": "100%"}, "rules": [rule]})
-        warning = "rule internal still sends requests to v3"
+        warning = "rule 'internal' still sends requests to v3"
         page = self.visit("models/ruled")
         dialog = self.open_dialog(page, "Roll back to v2")
         expect(dialog).to_contain_text(warning)
@@ -254,6 +256,7 @@ class RolloutTest(PageTest):
         self.assert_readable(page, "experiment")
         dialog = self.open_dialog(page, "Promote", "#version-v1")
         expect(dialog).to_contain_text("The test favors v2, not v1.")
+        looks.screenshot(page, "promotion dialog")
         self.assertEqual(self.confirm(dialog), "starling rollout promote overruled --winner v1")
         expect(page.locator("#result")).to_contain_text("The test favored v2. local promoted v1.")
         self.assertEqual((self.winners("overruled"), weights("overruled")), (["v2"], {"v1": 100}))
@@ -314,6 +317,7 @@ class RolloutTest(PageTest):
         expect(page.locator(".lead")).to_contain_text("from deleted version 1 to v2")
         self.assert_readable(page, "deleted version")
 
+    @pytest.mark.long
     def test_a_rollout_that_awaits_approval_reads_as_in_the_list_and_a_viewer_gets_hints(self):
         echo_model("waiting", "v1", "v2")
         canary("waiting", {"weight": "25%", "pause": "untilApproved"})
@@ -359,7 +363,18 @@ class RolloutTest(PageTest):
         command = page.locator(".cmd code", has_text="rollout examples").inner_text()
         self.assertEqual(len(listed(as_json(*shlex.split(command)[1:]))), 2)
         self.assert_readable(page, "shadow")
-        expect(self.visit("models/shadowed").locator("#route")).to_contain_text("99.56% of 450 responses agree")
+
+    @pytest.mark.long
+    def test_the_shadow_of_a_route_is_not_rounded_to_100_percent_either(self):
+        (folder / "abs.onnx").write_bytes(onnx_file.identity(TENSORS, operator="Abs"))
+        push("mirrored", v1=folder / "echo.onnx", v2=folder / "abs.onnx")
+        node.apply("Model", "mirrored", {"route": {"v1": "100%"}, "shadows": [{"version": "v2"}]})
+        page = self.visit("models/mirrored")
+        node.infer("mirrored", row(-5, 2))
+        self.wait_for_update(page, "0% of 1 responses agree")
+        for _ in range(449):
+            node.infer("mirrored", row(1, 2))
+        expect(page.locator("#route")).to_contain_text(re.compile(r"99\.\d\d% of \d{3} responses agree"))
 
 
 class SilenceTest(PageTest):
@@ -381,14 +396,15 @@ class SilenceTest(PageTest):
 
     def test_a_silence_that_matches_nothing_gets_the_warning_of_the_command_line(self):
         self.declare("typo")
+        page = self.visit("alerts/typo")
         for only in ("v1", "tpyo"):
-            page = self.visit("alerts/typo")
             self.silence(page, Only=only)
             printed = node.attempt("alert", "silence", "typo", "--for", "1h", "--only", only).stderr
             warning = re.search("warning: (.*has no effect.*)", printed)[1]
             expect(page.locator(".notice")).to_contain_text(warning)
-            for path in ("alerts/typo", "resources/silences"):
-                expect(self.visit(path).locator("main")).to_contain_text(warning)
+            for path in ("resources/silences", "alerts/typo"):
+                page.goto(f"http://{node.rest}/ui/{path}")
+                expect(page.locator("main")).to_contain_text(warning)
             self.assertIn(warning, node.run("get", "silences", "-o", "json"))
 
     @pytest.mark.long
@@ -487,11 +503,11 @@ class OtherActionsTest(PageTest):
         node.apply("Job", "scored", spec | {"schedule": "0 3 1 1 *"})
         page = self.visit("jobs/scored")
         node.run("job", "run", "scored")
-        self.wait_for_update(page, "succeeded")
-        first = {path: path.stat().st_mtime_ns for path in (folder / "scores").glob("*.parquet")}
-        page.locator(".lead > .actions > button").first.click()
-        self.assertEqual(self.confirm(page.locator(".ask:popover-open")), "starling job run scored")
-        eventually("it has run again", lambda: set((folder / "scores").glob("*.parquet")) - set(first))
+        eventually("it has run", lambda: list((folder / "scores").glob("*.parquet")))
+        self.wait_for_update(page, "done")
+        first = set((folder / "scores").glob("*.parquet"))
+        self.assertEqual(self.confirm(self.open_dialog(page, "Run now")), "starling job run scored")
+        eventually("it has run again", lambda: set((folder / "scores").glob("*.parquet")) - first)
 
 
 class FiguresTest(PageTest):
@@ -500,13 +516,16 @@ class FiguresTest(PageTest):
         # Queries are refused while the inference log is empty.
         echo_model("logged", "v1")
         node.apply("Model", "logged", {"capture": {}})
-        eventually("a row is logged", lambda: node.infer("logged", row(1, 2)) and node.attempt("query", "SELECT 1").stdout)
+        eventually(
+            "a row is logged", lambda: node.infer("logged", row(1, 2)) and node.attempt("query", "SELECT 1").stdout
+        )
 
     def query(self, sql):
         page = self.visit(f"query?sql={quote(sql)}")
         expect(page.locator("#rows")).to_be_visible()
         return page
 
+    @pytest.mark.long
     def test_sql_shows_numbers_as_the_csv_has_them(self):
         sql = "SELECT 0.0 / 0.0 AS a, 1.0 / 0.0 AS b, 1234567890 AS id, 0.25 AS c, CAST(NULL AS DOUBLE) AS d"
         (cells,) = looks.table(self.query(sql).locator("#rows table"))
@@ -541,7 +560,13 @@ class FiguresTest(PageTest):
         expect(page.locator("#segments")).to_contain_text("Page 2 of 2", timeout=120_000)
         rows += looks.table(table)
         self.assertEqual(len({(it["Segment"].split()[2], it["Version"]) for it in rows}), 52)
+        page.get_by_label("Filter").fill("shop25")
+        with page.expect_navigation():
+            page.keyboard.press("Enter")
+        expect(page.locator("#segments h2")).to_contain_text("Log loss", timeout=120_000)
+        expect(table.locator("tbody tr")).to_have_count(2)
 
+    @pytest.mark.long
     def test_the_size_of_a_version_has_a_unit(self):
         push("sized", v1=GOOD)
         page = self.visit("models/sized/versions/v1")
