@@ -12,9 +12,9 @@ use starling_proto::admin::admin_server::Admin;
 use starling_proto::admin::resources_server::Resources;
 use starling_proto::admin::rollouts_server::Rollouts;
 use starling_proto::admin::{
-    AbortRolloutRequest, ClusterStatusRequest, ClusterStatusResponse, DecisionFactorsRequest,
-    DecisionFactorsResponse, DeleteResourceRequest, DrainNodeRequest, DriftRequest, DriftResponse,
-    EventRecord, EventsRequest, ExplainRequest, Explanation, GateHistoryRequest, GateHistoryResponse,
+    AbortRolloutRequest, ClusterStatusRequest, ClusterStatusResponse, DeleteResourceRequest,
+    DrainNodeRequest, DriftRequest, DriftResponse, EventRecord, EventsRequest, ExplainPredictionsRequest,
+    ExplainPredictionsResponse, ExplainRequest, Explanation, GateHistoryRequest, GateHistoryResponse,
     GetResourceRequest, GetRolloutRequest, ListDecisionsRequest, ListDecisionsResponse, ListErrorsRequest,
     ListErrorsResponse, ListModelsResponse, ListNodesResponse, ListRequest, ListResourcesRequest,
     ListResourcesResponse, ListRolloutsRequest, ListRolloutsResponse, ListRoutesResponse,
@@ -79,9 +79,9 @@ macro_rules! calls {
 }
 
 calls! {
-    Admin::decision_factors("DecisionFactors", DecisionFactorsRequest) -> DecisionFactorsResponse;
     Admin::events("Events", EventsRequest) -> <AdminService as Admin>::EventsStream;
     Admin::explain("Explain", ExplainRequest) -> Explanation;
+    Admin::explain_predictions("ExplainPredictions", ExplainPredictionsRequest) -> ExplainPredictionsResponse;
     Admin::list_decisions("ListDecisions", ListDecisionsRequest) -> ListDecisionsResponse;
     Admin::signals("Signals", SignalsRequest) -> SignalsResponse;
     Admin::list_errors("ListErrors", ListErrorsRequest) -> ListErrorsResponse;

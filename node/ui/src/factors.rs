@@ -1,13 +1,15 @@
 //! Shows the SHAP values of a prediction as signed bars. The API calls them factors.
 
 use maud::{Markup, html};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use starling_monitoring::explanations::Factors;
 use starling_proto::admin::{AnswerFactors, GetResourceRequest, RowFactors};
 use starling_resources::Kind;
 
 use super::admin_client::AdminApi;
-use super::logged::LoggedRow;
+
+/// A row of the inference log, by the names of its columns.
+pub(super) type LoggedRow = Map<String, Value>;
 
 /// Whether the model declares how its predictions are explained.
 pub(super) async fn has_shap_settings(api: &AdminApi, model: &str) -> bool {
@@ -18,7 +20,16 @@ pub(super) async fn has_shap_settings(api: &AdminApi, model: &str) -> bool {
 /// `recorded` has the values of the inputs, row by row.
 pub(super) fn show(factors: &AnswerFactors, recorded: &[LoggedRow]) -> Markup {
     html! {
-        @for (index, row) in factors.rows.iter().enumerate() { (for_row(row, recorded.get(index))) }
+        @if let Some(first) = factors.rows.first() { (for_row(first, recorded.first())) }
+        @if factors.rows.len() > 1 {
+            details.after {
+                summary { "The other rows of this request" }
+                @for (row, values) in factors.rows.iter().zip(recorded).skip(1) {
+                    h3.after { "Row " (values.get("row").and_then(Value::as_u64).unwrap_or_default()) }
+                    (for_row(row, Some(values)))
+                }
+            }
+        }
         @if !factors.without.is_empty() {
             p.soft {
                 (factors.without.join(", ")) " has no SHAP value here, because it is excluded from the inference log."

@@ -40,7 +40,6 @@ mod factors;
 pub(crate) mod formatting;
 mod frame;
 mod layout;
-mod logged;
 mod pages;
 mod parts;
 mod plot;

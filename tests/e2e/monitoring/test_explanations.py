@@ -288,8 +288,8 @@ class RecordTest(unittest.TestCase):
         with looks.chromium() as browser:
             page = browser.new_page()
             self.assertEqual(looks.faults(page, [f"http://{self.node.rest}/ui/decisions/{decision}"]), [])
-            self.assert_has(page.inner_text("main"), "Label: genuine", "s3://lake/train", "SHAP values")
-            page.get_by_role("link", name="20 of 50").click()
+            self.assert_has(page.inner_text("main"), "Label: genuine", "s3://lake/train", "SHAP values", "20 of 50")
+            page.get_by_role("link", name="Query all rows").click()
             self.assertIn(decision, page.input_value("#sql"))
 
     @pytest.mark.long

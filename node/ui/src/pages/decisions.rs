@@ -1,112 +1,97 @@
-//! `/ui/decisions/{id}`: the inputs and the result of a prediction, and why it got its version.
+//! `/ui/decisions/{id}`: the record of a prediction, as `starling explain` has it, and why it got its version.
 
 use axum::extract::Path;
 use http::HeaderMap;
+use jiff::Timestamp;
 use maud::{Markup, html};
 use serde_json::Value;
 use starling_domain::decision::Decision;
+use starling_monitoring::feedback::label::BATCH_NODE;
 use starling_proto::admin::decision_variable::Value as Variable;
 use starling_proto::admin::{
-    DecisionFactorsRequest, DecisionFactorsResponse, DecisionRecord, ExplainRequest, Explanation,
-    ListDecisionsRequest,
+    AnswerFactors, DecisionRecord, ExplainPredictionsRequest, ExplainPredictionsResponse, ExplainRequest,
+    ExplainedPrediction, Explanation, ListDecisionsRequest,
 };
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::query;
 use crate::admin_client::AdminApi;
-use crate::factors::{self, has_shap_settings};
+use crate::factors::{self, LoggedRow, has_shap_settings};
 use crate::formatting::{count, latency, moment};
 use crate::frame::{Page, PageRequest};
 use crate::layout;
-use crate::logged::{LoggedRow, quoted, rows};
 use crate::parts::{self, Tone, heading, state};
 use crate::section::or_error;
-use crate::view::PageContext;
+use crate::view::{PageContext, encoded};
 
-/// Rows of one request that are shown.
-const ROWS_MAX: usize = 20;
-/// SQL columns that replace logged files with thumbnails, so that the query does not return the files.
-const WITH_THUMBNAILS: &str = "* REPLACE (thumbnail(inputs) AS inputs, thumbnail(outputs) AS outputs)";
 /// A longer value is truncated.
 const CHARACTERS_MAX: usize = 4_000;
-/// A request is recorded within an hour of its arrival.
-const ARRIVAL_WINDOW_US: u64 = 3_600_000_000;
 
 /// The data of the page. Each part has its own error, so the others can still be shown.
 struct DecisionPageData {
     id: String,
+    is_from_job: bool,
     explanation: Result<Explanation, Status>,
-    /// The records of the node that routed the request. Empty if that node no longer has the decision.
-    routing_records: Result<Vec<DecisionRecord>, Status>,
-    /// The rows in the inference log. `None` if the user may not read that log, or has come from another site.
-    logged_rows: Option<Result<Vec<LoggedRow>, Status>>,
-    /// SHAP values. `None` if `logged_rows` is `None`, or if the model has no explanations configured.
-    factors: Option<Result<DecisionFactorsResponse, Status>>,
+    /// The record in the memory of the node that routed the request; `None` if that node no longer has it.
+    routing_record: Result<Option<DecisionRecord>, Status>,
+    /// `None` if the user may not read the inference log, or has come from another site.
+    record: Option<Result<ExplainPredictionsResponse, Status>>,
+    has_shap_settings: bool,
+}
+
+/// The facts of a request, from its logged row or else from the memory of the node that routed it.
+struct RequestFacts<'a> {
+    /// The version that answered.
+    version: &'a str,
+    /// The version to which the request was routed; empty if that is not known.
+    routed_to: &'a str,
+    /// 0 if no node has answered.
+    answered_by: u64,
+    outcome: &'a str,
+    arrived: Option<Timestamp>,
+    latency_us: u64,
+    principal: &'a str,
 }
 
 async fn gather(api: &AdminApi, id: String, reads_inference_log: bool) -> Result<DecisionPageData, Status> {
     let decision: Decision =
         id.parse().map_err(|error| Status::invalid_argument(format!("{id}: {error}")))?;
+    let is_from_job = decision.node == BATCH_NODE;
     let explanation = api.explain(ExplainRequest { decision: id.clone(), ..ExplainRequest::default() }).await;
-    let model = explanation.as_ref().map(|explanation| explanation.model.clone()).unwrap_or_default();
-    let api_request = ListDecisionsRequest {
-        model: model.clone(),
+    let request = ListDecisionsRequest {
+        model: explanation.as_ref().map(|explanation| explanation.model.clone()).unwrap_or_default(),
         decision: id.clone(),
         // Only the node that routed the request has its record.
         node_id: decision.node.get(),
         ..ListDecisionsRequest::default()
     };
-    let routing_records = api.list_decisions(api_request).await.map(|answer| answer.records);
+    let routing_record = api.list_decisions(request).await.map(|answer| answer.records.into_iter().next());
 
-    // The event history may be too short to explain the decision. The model is then taken from the routing record.
-    let first_record = routing_records.as_ref().ok().and_then(|routing_records| routing_records.first());
-    let model = if model.is_empty() {
-        first_record.map_or("", |record| record.model.as_str())
-    } else {
-        model.as_str()
+    let arrival = routing_record.as_ref().ok().and_then(Option::as_ref).map(|record| record.arrived_unix_us);
+    let request = ExplainPredictionsRequest {
+        decision: id.clone(),
+        labels: true,
+        factors: true,
+        thumbnails: true,
+        arrived_unix_us: arrival.unwrap_or_default(),
+        ..ExplainPredictionsRequest::default()
     };
-    let (logged_rows, factors) = if reads_inference_log && !model.is_empty() {
-        let sql = |columns| {
-            logged_rows_sql(columns, model, &decision, first_record.map(|record| record.arrived_unix_us))
-        };
-        let logged_rows = async {
-            match rows(api, sql(WITH_THUMBNAILS)).await {
-                // `REPLACE` fails if the inference log lacks the column `inputs` or `outputs`.
-                Err(status) if status.code() == Code::InvalidArgument => rows(api, sql("*")).await,
-                logged_rows => logged_rows,
-            }
-        };
-
-        let factors = async {
-            let request = DecisionFactorsRequest { decision: id.clone(), top: 0 };
-            if has_shap_settings(api, model).await { Some(api.decision_factors(request).await) } else { None }
-        };
-        let (logged_rows, factors) = tokio::join!(logged_rows, factors);
-        (Some(logged_rows), factors)
-    } else {
-        (None, None)
+    let record = if reads_inference_log { Some(api.explain_predictions(request).await) } else { None };
+    let has_shap_settings = match &record {
+        Some(Ok(record)) => has_shap_settings(api, &record.model).await,
+        _ => false,
     };
-    Ok(DecisionPageData { id, explanation, routing_records, logged_rows, factors })
-}
-
-/// Builds the SQL for the logged rows of a decision. With the arrival time, it skips most of the inference log.
-fn logged_rows_sql(columns: &str, model: &str, decision: &Decision, arrived_unix_us: Option<u64>) -> String {
-    let time = arrived_unix_us.map(|arrived| {
-        let from = arrived.saturating_sub(ARRIVAL_WINDOW_US);
-        let until = arrived.saturating_add(ARRIVAL_WINDOW_US);
-        format!(" AND time BETWEEN to_timestamp_micros({from}) AND to_timestamp_micros({until})")
-    });
-    let time = time.unwrap_or_default();
-    format!(
-        "SELECT {columns} FROM {} WHERE decision = '{decision}'{time} ORDER BY \"row\" LIMIT {ROWS_MAX}",
-        quoted(model)
-    )
+    Ok(DecisionPageData { id, is_from_job, explanation, routing_record, record, has_shap_settings })
 }
 
 fn show(data: &DecisionPageData, view: &PageContext) -> Markup {
-    let DecisionPageData { id, explanation, routing_records, logged_rows, factors } = data;
-    let values = logged_rows.as_ref().and_then(|rows| rows.as_deref().ok()).unwrap_or_default();
-    let model = explanation.as_ref().map_or("", |explanation| explanation.model.as_str());
+    let DecisionPageData { id, explanation, .. } = data;
+    let record = data.record.as_ref().and_then(|record| record.as_ref().ok());
+    let predictions = record.map(|record| record.predictions.as_slice()).unwrap_or_default();
+    let rows: Vec<LoggedRow> =
+        predictions.iter().map(|it| serde_json::from_str(&it.columns).unwrap_or_default()).collect();
+    let routed_model = explanation.as_ref().map_or("", |explanation| explanation.model.as_str());
+    let model = record.map_or(routed_model, |record| record.model.as_str());
     html! {
         div.lead { div {
             p.way {
@@ -116,52 +101,84 @@ fn show(data: &DecisionPageData, view: &PageContext) -> Markup {
             h1.long { (id) }
         } }
         section {
-            header { h2 { "Inputs and outputs" } }
-            @match logged_rows {
-                None if view.may("Query") => { p { a.button href="?record=yes" { "Look up in the inference log" } } }
-                None => { p.soft { "Reading the inference log requires the role deployer." } }
-                Some(rows) => (or_error(rows, |rows| html! {
-                    @if rows.is_empty() {
-                        p.soft { "This prediction is not in the inference log. Only models with capture are logged." }
+            (heading("Request", &format!("starling explain {id}")))
+            @if let Some((row, prediction)) = rows.first().zip(predictions.first()) {
+                (render_logged_request(data, row, prediction, view))
+            } @else {
+                (or_error(&data.routing_record, |remembered| html! {
+                    @if let Some(remembered) = remembered { (render_routing_record(remembered, view)) }
+                    @else if data.is_from_job { p.soft { "Only the inference log has the predictions of a batch job." } }
+                    @else {
+                        p.soft { "The node that routed this request keeps only its newest predictions, and no longer has this one." }
                     }
-                    @if let Some(first) = rows.first() { (recorded_row(first)) }
-                    @if rows.len() > 1 {
-                        details.after {
-                            summary {
-                                @if rows.len() < ROWS_MAX { "The other rows of this request" }
-                                @else { "The next rows of this request, up to row " (ROWS_MAX) }
-                            }
-                            @for row in rows.iter().skip(1) { (recorded_row(row)) }
-                        }
-                    }
-                })),
-            }
-        }
-        @if let Some(factors) = factors {
-            section {
-                (heading("SHAP values", &format!("starling explain {id} --factors")))
-                (or_error(factors, |answer| html! {
-                    @if let Some(factors) = &answer.factors { (factors::show(factors, values)) }
                 }))
             }
         }
         section {
-            (heading("Request", &format!("starling get decisions --decision {id}")))
-            (or_error(routing_records, |routing_records| html! {
-                @if routing_records.is_empty() {
-                    p.soft { "The node that routed this request keeps only its newest predictions, and no longer has this one." }
-                }
-                @for record in routing_records { (render_record(record, view)) }
-            }))
+            header { h2 { "Inputs and outputs" } }
+            @match &data.record {
+                None if view.may("ExplainPredictions") => { p { a.button href="?record=yes" { "Look up in the inference log" } } }
+                None => { p.soft { "Reading the inference log requires the role deployer." } }
+                Some(record) => (or_error(record, |record| render_rows(id, record, &rows, view))),
+            }
+        }
+        @if data.has_shap_settings && !predictions.is_empty() {
+            section {
+                (heading("SHAP values", &format!("starling explain {id} --factors")))
+                (render_factors(predictions, &rows))
+            }
         }
         section {
             (heading("Why this version", &format!("starling explain {id}")))
-            (or_error(explanation, |explanation| render_explanation(explanation, view)))
+            (or_error(explanation, |explanation| html! {
+                @if !data.is_from_job { (render_assignment(explanation, view)) }
+                ol.plain.long { @for (number, step) in (1_u32..).zip(&explanation.steps) { li { (number) ". " (parts::message(&step.says)) } } }
+            }))
         }
     }
 }
 
-fn render_explanation(explanation: &Explanation, view: &PageContext) -> Markup {
+fn render_rows(
+    id: &str,
+    record: &ExplainPredictionsResponse,
+    rows: &[LoggedRow],
+    view: &PageContext,
+) -> Markup {
+    let sql = format!("SELECT * FROM \"{}\" WHERE decision = '{id}' ORDER BY \"row\"", record.model);
+    let all_rows = format!("{}?sql={}", view.link(&["query"]), encoded(&sql));
+    let render = |(row, prediction): (&LoggedRow, &ExplainedPrediction)| {
+        html! {
+            @if record.matches > 1 { h3.after { "Row " (row.get("row").and_then(Value::as_u64).unwrap_or_default()) } }
+            (recorded_row(row))
+            p.after.long {
+                "Label: " b { (prediction.label.as_deref().unwrap_or("unknown")) }
+                @if !prediction.label_note.is_empty() { " " span.soft { "(" (parts::message(&prediction.label_note)) ")" } }
+            }
+        }
+    };
+    let rendered = Vec::from_iter(rows.iter().zip(&record.predictions).map(render));
+    html! {
+        @for note in &record.notes { p.soft.long { (parts::message(note)) } }
+        @if let Some((first, others)) = rendered.split_first() {
+            (first)
+            @if !others.is_empty() {
+                details.after { summary { "The other rows of this request" } @for row in others { (row) } }
+            }
+        }
+        (parts::excerpt_note(rows.len(), record.matches as usize, "rows", &html! { a href=(all_rows) { "Query all rows" } }))
+    }
+}
+
+fn render_factors(predictions: &[ExplainedPrediction], rows: &[LoggedRow]) -> Markup {
+    if let Some(unexplained) = predictions.iter().find(|prediction| prediction.factors.is_none()) {
+        return html! { p.soft.long { (parts::message(&unexplained.factors_note)) } };
+    }
+    let each_row = predictions.iter().filter_map(|prediction| prediction.factors.clone());
+    let all = each_row.reduce(|all, next| AnswerFactors { rows: [all.rows, next.rows].concat(), ..next });
+    factors::show(&all.unwrap_or_default(), rows)
+}
+
+fn render_assignment(explanation: &Explanation, view: &PageContext) -> Markup {
     html! {
         p {
             @if explanation.version.is_empty() { "The request named its version itself" }
@@ -175,26 +192,89 @@ fn render_explanation(explanation: &Explanation, view: &PageContext) -> Markup {
             }
             @if !explanation.arm.is_empty() { " as " (explanation.arm) }
         }
-        ol.plain.long { @for (number, step) in (1_u32..).zip(&explanation.steps) { li { (number) ". " (step.says) } } }
     }
 }
 
-fn render_record(record: &DecisionRecord, view: &PageContext) -> Markup {
-    html! {
-        table { tbody {
-            tr { th scope="row" { "Served by" } td { (parts::name(&record.version)) @if record.answered_by > 0 {
-                " on node " a href=(view.link(&["nodes", &record.answered_by.to_string()])) { (record.answered_by) }
-            } } }
-            tr { th scope="row" { "Outcome" } td {
-                @if record.outcome == "OK" { "OK" } @else { (state(Tone::Error, &record.outcome)) }
-                @if !record.retried_on.is_empty() { ", " (parts::name(&record.retried_on)) " served it instead" }
-            } }
-            @if let Some(arrived) = moment(record.arrived_unix_us) { tr { th scope="row" { "Arrived" } td { (view.exact_time(arrived)) } } }
-            tr { th scope="row" { "Latency" } td { (latency(record.latency_us as f64)) } }
-            tr { th scope="row" { "Caller" } td { (parts::name(&record.principal)) } }
-            @for parameter in &record.parameters {
-                tr { th scope="row" { (parts::name(&parameter.name)) } td.long { (variable(parameter.value.as_ref())) } }
+fn render_logged_request(
+    data: &DecisionPageData,
+    row: &LoggedRow,
+    prediction: &ExplainedPrediction,
+    view: &PageContext,
+) -> Markup {
+    let text = |column: &str| row.get(column).and_then(Value::as_str).unwrap_or_default();
+    let number = |column: &str| row.get(column).and_then(Value::as_u64).unwrap_or_default();
+    let routed_to = match (&data.routing_record, &data.explanation) {
+        (Ok(Some(remembered)), _) => remembered.version.as_str(),
+        (_, Ok(explanation)) => explanation.version.as_str(),
+        _ => "",
+    };
+    let facts = RequestFacts {
+        version: text("version"),
+        routed_to,
+        answered_by: number("answered_by"),
+        outcome: text("outcome"),
+        arrived: text("time").parse().ok(),
+        latency_us: number("latency_us"),
+        principal: text("principal"),
+    };
+
+    let parameter = |name: &str| row.get("parameters")?.get(name)?.as_str();
+    let further_rows = html! {
+        @if data.is_from_job {
+            @if let Some(job) = parameter("job") {
+                tr { th scope="row" { "Job" } td { a href=(view.link(&["jobs", job])) { (parts::name(job)) } } }
             }
+            @if let Some(run) = parameter("run") { tr { th scope="row" { "Run" } td.long { (run) } } }
+        }
+        @if !prediction.sha256.is_empty() { tr { th scope="row" { "Version SHA-256" } td.long { (prediction.sha256) } } }
+        @if let Some(provenance) = &prediction.provenance {
+            tr { th scope="row" { "Version pushed" } td {
+                "by " (parts::name(&provenance.pushed_by))
+                @if let Ok(time) = provenance.pushed_at.parse::<Timestamp>() { ", " (view.exact_time(time)) }
+            } }
+            @for (name, note) in &provenance.notes { tr { th scope="row" { "Note " (parts::name(name)) } td.long { (note) } } }
+        } @else {
+            tr { th scope="row" { "Version" } td.long { (parts::message(&prediction.version_note)) } }
+        }
+    };
+    render_request(&facts, &further_rows, view)
+}
+
+fn render_routing_record(record: &DecisionRecord, view: &PageContext) -> Markup {
+    let facts = RequestFacts {
+        version: if record.retried_on.is_empty() { &record.version } else { &record.retried_on },
+        routed_to: &record.version,
+        answered_by: record.answered_by,
+        outcome: &record.outcome,
+        arrived: moment(record.arrived_unix_us),
+        latency_us: record.latency_us,
+        principal: &record.principal,
+    };
+    let parameters = html! {
+        @for parameter in &record.parameters {
+            tr { th scope="row" { (parts::name(&parameter.name)) } td.long { (variable(parameter.value.as_ref())) } }
+        }
+    };
+    render_request(&facts, &parameters, view)
+}
+
+fn render_request(facts: &RequestFacts<'_>, further_rows: &Markup, view: &PageContext) -> Markup {
+    let RequestFacts { version, routed_to, answered_by, outcome, arrived, latency_us, principal } = *facts;
+    html! {
+        p.long {
+            @if outcome == "OK" { "Served by " } @else { "Sent to " }
+            b { (version) }
+            @if !routed_to.is_empty() && routed_to != version { ", after " (routed_to) " failed" }
+        }
+        table { tbody {
+            tr { th scope="row" { "Outcome" } td { @if outcome == "OK" { "OK" } @else { (state(Tone::Error, outcome)) } } }
+            @if let Some(arrived) = arrived { tr { th scope="row" { "Arrived" } td { (view.exact_time(arrived)) } } }
+            @if latency_us > 0 { tr { th scope="row" { "Latency" } td { (latency(latency_us as f64)) } } }
+            @if answered_by > 0 {
+                tr { th scope="row" { "Node" } td { a href=(view.link(&["nodes", &answered_by.to_string()])) { (answered_by) } } }
+            }
+            tr { th scope="row" { "Caller" } td { (parts::name(principal)) } }
+            (further_rows)
         } }
     }
 }
@@ -270,7 +350,8 @@ fn recorded_row(row: &LoggedRow) -> Markup {
 /// The page does not refresh, because a past prediction does not change.
 pub(crate) async fn page(page_request: PageRequest, Path(id): Path<String>, headers: HeaderMap) -> Page {
     // A link from another site must not start a query of the inference log.
-    let reads_inference_log = page_request.view.may("Query") && query::is_user_initiated(&headers);
+    let reads_inference_log =
+        page_request.view.may("ExplainPredictions") && query::is_user_initiated(&headers);
     let data = gather(&page_request.api, id, reads_inference_log).await?;
     Ok(layout::page(&page_request.view, "Prediction", false, &show(&data, &page_request.view)))
 }
@@ -306,9 +387,10 @@ mod tests {
         DecisionPageData {
             id: "AQHk3f".to_owned(),
             explanation: Ok(explanation),
-            routing_records: Ok(vec![record]),
-            logged_rows: None,
-            factors: None,
+            is_from_job: false,
+            routing_record: Ok(Some(record)),
+            record: None,
+            has_shap_settings: false,
         }
     }
 
@@ -323,7 +405,7 @@ mod tests {
             "<a href=\"../models/eta\">eta</a>",
             "<b>v5</b>, at route revision 1842, with the probability 0.25",
             "<li>1. rule &lt;b&gt;&amp;&quot; is taken</li>",
-            "on node <a href=\"../nodes/1002\">1002</a>",
+            "<a href=\"../nodes/1002\">1002</a>",
             "INTERNAL</span>",
             "<td class=\"long\">&lt;i&gt;gold</td>",
             ">14:32:06</time>",
@@ -341,10 +423,28 @@ mod tests {
             "outputs": { "minutes": 27.4 },
             "parameters": { "hurry": null },
             "error": null,
+            "version": "v4",
+            "outcome": "OK",
         });
-        let logged_rows = Some(Ok(vec![row.as_object().unwrap().clone()]));
-        let page = render(&DecisionPageData { logged_rows, ..data() }, Role::Deployer);
-        for part in ["<td class=\"long\">&lt;b&gt;&amp;&quot;</td>", ">14</td>", ">27.4</td>"] {
+        let label = Some("<late>".to_owned());
+        let prediction =
+            ExplainedPrediction { columns: row.to_string(), label, ..ExplainedPrediction::default() };
+        let record = ExplainPredictionsResponse {
+            model: "eta".to_owned(),
+            matches: 50,
+            notes: vec!["node 1005 is <unavailable>".to_owned()],
+            predictions: vec![prediction],
+        };
+        let page = render(&DecisionPageData { record: Some(Ok(record)), ..data() }, Role::Deployer);
+        for part in [
+            "<td class=\"long\">&lt;b&gt;&amp;&quot;</td>",
+            ">14</td>",
+            ">27.4</td>",
+            "Served by <b>v4</b>, after v5 failed",
+            "&lt;late&gt;",
+            "node 1005 is &lt;unavailable&gt;",
+            "1 of 50",
+        ] {
             assert!(page.contains(part), "{part}: {page}");
         }
         assert!(!page.contains("hurry"), "{page}");
@@ -353,10 +453,9 @@ mod tests {
     #[test]
     fn a_part_that_is_missing_leaves_the_others_alone() {
         let missing = || Status::not_found("no <b>such epoch");
-        let data =
-            DecisionPageData { explanation: Err(missing()), logged_rows: Some(Err(missing())), ..data() };
+        let data = DecisionPageData { explanation: Err(missing()), record: Some(Err(missing())), ..data() };
         let page = render(&data, Role::Deployer);
         assert_eq!(page.matches("no &lt;b&gt;such epoch").count(), 2, "{page}");
-        assert!(page.contains("on node"), "{page}");
+        assert!(page.contains("Sent to <b>v5</b>"), "{page}");
     }
 }
