@@ -1,8 +1,11 @@
 """Looks at a page as people do: on a telephone and a screen, light and dark. Knows what is wrong with it."""
 
 import os
+import re
 import shutil
 from contextlib import contextmanager
+from pathlib import Path
+from urllib.parse import urlsplit
 
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import sync_playwright
@@ -54,6 +57,23 @@ def chromium():
             browser.close()
 
 
+def screenshot(page, name):
+    """With `SCREENSHOTS=DIR`, saves the page as it is now at each width, as `DIR/NAME-WIDTH.png`."""
+    if not os.environ.get("SCREENSHOTS"):
+        return
+    size = page.viewport_size
+    for width, _ in LOOKS:
+        page.set_viewport_size({"width": width, "height": 900})
+        save(page, name)
+    page.set_viewport_size(size)
+
+
+def save(page, name):
+    if folder := os.environ.get("SCREENSHOTS"):
+        stem = re.sub(r"[^\w.]+", "-", name).strip("-")[:100]
+        page.screenshot(path=Path(folder, f"{stem}-{page.viewport_size['width']}.png"), full_page=True)
+
+
 def faults(page, addresses):
     """Pages that are not there, are too wide, say something on the console, or break a rule of WCAG 2.2 AA."""
     found, said = [], []
@@ -66,6 +86,7 @@ def faults(page, addresses):
             answer = page.goto(address)
             # The browser itself reports errors on the console.
             wrong = said.copy() if answer.ok else [f"answers {answer.status}"]
+            save(page, "{0.path} {0.query}".format(urlsplit(address)))
             said.clear()
             if page.evaluate("document.documentElement.scrollWidth > innerWidth"):
                 wrong.append("wider than the window")
