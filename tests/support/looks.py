@@ -94,3 +94,46 @@ def faults(page, addresses):
             wrong += [f"{rule['help']}: {rule['nodes'][0]['html'][:200]}" for rule in broken]
             found += [f"{address} at {width} px, {colours}: {each}" for each in wrong]
     return found
+
+
+def table(locator):
+    """The rows of a table, each with the text of its cells by the titles of their columns."""
+    locator.wait_for()
+    return locator.evaluate(
+        """(table) => {
+          const text = (cell) => cell.innerText.replace(/\\s*[↑↓]$/, "").trim();
+          const titles = [...table.tHead.rows[0].cells].map(text);
+          return [...table.tBodies[0].rows].map((row) => Object.fromEntries([...row.cells].map((cell, at) => [titles[at], text(cell)])));
+        }"""
+    )
+
+
+def agrees(cell, value):
+    """Whether a cell has this value: a text as whole words, or a number as its first one, to the cell's digits."""
+    if value is None or value == "":
+        return cell in ("", "–")
+    if isinstance(value, str):
+        return bool(re.search(rf"(?<![\w.]){re.escape(value)}(?!\w)", cell))
+    number = re.search(r"(-?\d+(?:\.(\d+))?)(%?)", cell.replace("\u202f", "").replace("−", "-"))
+    if not number:
+        return value == 0 and cell == "–"
+    exact = value * 100 if number[3] else value
+    # A share near 0% or 100% may be rounded away from it.
+    return abs(float(number[1]) - exact) <= 10 ** -len(number[2] or "") * (1 if number[3] else 0.5001)
+
+
+def differences(locator, records, columns):
+    """Compares a table, row by row, with the records that a command prints with `-o json`.
+
+    `columns` has for each title the key of a record, or a function of the record. A column that the page leaves out is empty.
+    """
+    rows = table(locator)
+    if not records or len(rows) != len(records):
+        return [f"the page has {len(rows)} rows, and the command {len(records)}: {rows}"]
+    found = []
+    for row, record in zip(rows, records):
+        for title, key in columns.items():
+            value = key(record) if callable(key) else record[key]
+            if not agrees(row.get(title, "–"), value):
+                found.append(f"{title} is {row.get(title)!r} on the page, and {value!r} in the command: {row}")
+    return found

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-pub use snippets::{SnippetTarget, Snippets};
+pub use snippets::{SnippetTarget, Snippets, row_json};
 use starling_domain::models::{DataType, NamedMatrix};
 use starling_engine::named_columns;
 use starling_engine::text::PROMPT_NAME;
@@ -94,16 +94,7 @@ impl<'a> Example<'a> {
 
     /// The request as one row of plain JSON. `None` if the model's inputs cannot be written as a row.
     pub fn row(&self) -> Option<ExampleRow> {
-        let entry = |field: &RequestField| {
-            let shape = self.shape(field);
-            // A row has no batch axis (-1 is a dynamic length), and a single value is written without a list.
-            let row_shape = match (field.shape.first(), &shape[..]) {
-                (Some(-1 | 1), [1, 1]) => &[],
-                (Some(-1 | 1) | None, [1, row_shape @ ..]) => row_shape,
-                (_, full_shape) => full_shape,
-            };
-            (field.name.clone(), self.values(field, row_shape, to_json))
-        };
+        let entry = |field: &RequestField| (field.name.clone(), self.row_value(field));
         let row: ExampleRow = self.fields().map(entry).collect();
         // The row is valid only if the server's parser reads it back with the same shapes.
         let body = Value::Object(row.iter().cloned().collect()).to_string();
@@ -113,6 +104,23 @@ impl<'a> Example<'a> {
             self.schema.field(&input.name).is_none_or(|field| self.shape(field) == input.shape)
         };
         read.request.inputs.iter().all(keeps_its_shape).then_some(row)
+    }
+
+    /// A field's value in a row. `None` if the example leaves the field out, or has more values for it.
+    pub fn value(&self, field: &RequestField, values_max: i64) -> Option<Value> {
+        let is_included = is_needed(field) || self.sampled(field).is_some();
+        (is_included && element_count(&self.shape(field)) <= values_max).then(|| self.row_value(field))
+    }
+
+    fn row_value(&self, field: &RequestField) -> Value {
+        let shape = self.shape(field);
+        // A row has no batch axis (-1 is a dynamic length), and a single value is written without a list.
+        let row_shape = match (field.shape.first(), &shape[..]) {
+            (Some(-1 | 1), [1, 1]) => &[],
+            (Some(-1 | 1) | None, [1, row_shape @ ..]) => row_shape,
+            (_, full_shape) => full_shape,
+        };
+        self.values(field, row_shape, to_json)
     }
 
     /// Number of values in the request. Check it before building the request of an image model.
@@ -178,10 +186,15 @@ fn mark_as_missing(values: &mut Value, positions: &[u32], next: &mut u32) {
 /// Encodes bytes that happen to be valid UTF-8 in the same way as other bytes.
 fn mark_as_bytes(values: &mut Value) {
     match values {
-        Value::String(text) => *values = json!({ "b64": STANDARD.encode(text) }),
+        Value::String(text) => *values = file_value(text.as_bytes()),
         Value::Array(values) => values.iter_mut().for_each(mark_as_bytes),
         _ => {}
     }
+}
+
+/// The contents of a file as a value of plain JSON.
+pub fn file_value(contents: &[u8]) -> Value {
+    json!({ "b64": STANDARD.encode(contents) })
 }
 
 /// The fields that a form offers: those that a caller must send, and the optional inputs.

@@ -9,6 +9,8 @@ use super::Example;
 
 /// Longest request that is written into a command. A longer one is read from a file.
 const INLINE_BYTES_MAX: usize = 3_000;
+/// Python code that reads such a file.
+const READ_BODY: &str = "json.load(open(\"request.json\"))";
 
 /// The model that the snippets call.
 pub struct SnippetTarget<'a> {
@@ -29,6 +31,8 @@ pub struct Snippets {
     pub client: Option<String>,
     /// Notes on values that the user must set or replace first.
     pub notes: Vec<String>,
+    /// Whether the user must first save the body as `request.json`.
+    pub reads_body_from_file: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -58,14 +62,42 @@ impl Snippets {
             }
             None => return Self { notes, ..Self::with_file(example, target) },
         };
-        let written = |language| object(body.iter().map(|(name, value)| (name, value)), language);
-        let json = written(Language::Json);
+        let snippets = Self::inline(&url, &body, target).unwrap_or_else(|| Self::with_file(example, target));
+        Self { notes, client: if is_row { snippets.client } else { None }, ..snippets }
+    }
+
+    /// Snippets that send [`row_json`] of this row. With `is_one_file`, the row is a file that the user has.
+    pub fn for_row(row: &[(String, Value)], is_one_file: bool, target: &SnippetTarget<'_>) -> Self {
+        let url = target.url("v1", ":predict");
+        let from_file = || Self {
+            commands: vec![target.curl(&url, "@request.json")],
+            python: Some(target.python(&url, READ_BODY)),
+            client: None,
+            notes: vec!["Save the body of this request, which is below, as request.json.".to_owned()],
+            reads_body_from_file: true,
+        };
+        let mut snippets = if is_one_file {
+            Self::with_upload(target)
+        } else {
+            Self::inline(&url, row, target).unwrap_or_else(from_file)
+        };
+        snippets.notes.extend(target.notes());
+        snippets
+    }
+
+    /// Snippets that contain the body. `None` if it is too long.
+    fn inline(url: &str, body: &[(String, Value)], target: &SnippetTarget<'_>) -> Option<Self> {
+        let json = row_json(body);
         if json.len() > INLINE_BYTES_MAX {
-            return Self { notes, ..Self::with_file(example, target) };
+            return None;
         }
-        let client = is_row.then(|| target.client(&written(Language::Python)));
-        let python = target.python(&url, &written(Language::Python));
-        Self { commands: vec![target.curl(&url, &format!("'{json}'"))], python: Some(python), client, notes }
+        let python = object(body.iter().map(|(name, value)| (name, value)), Language::Python);
+        Some(Self {
+            commands: vec![target.curl(url, &format!("'{json}'"))],
+            python: Some(target.python(url, &python)),
+            client: Some(target.client(&python)),
+            ..Self::default()
+        })
     }
 
     /// Snippets that send one file, such as an image, as the request body.
@@ -81,6 +113,7 @@ impl Snippets {
             python: Some(target.python_sending(&url, "open(\"FILE\", \"rb\").read()", &data)),
             client: None,
             notes: vec!["Replace FILE with the path of your file.".to_owned()],
+            reads_body_from_file: false,
         }
     }
 
@@ -100,7 +133,7 @@ impl Snippets {
         let url = if is_row { target.url("v1", ":predict") } else { target.url("v2", "/infer") };
         Self {
             commands: vec![format!("{describe} > request.json"), target.curl(&url, "@request.json")],
-            python: Some(target.python(&url, "json.load(open(\"request.json\"))")),
+            python: Some(target.python(&url, READ_BODY)),
             ..Self::default()
         }
     }
@@ -174,6 +207,11 @@ impl SnippetTarget<'_> {
         lines.push(format!("print(json.load(urllib.request.urlopen(request{context})))"));
         lines.join("\n")
     }
+}
+
+/// The body of a request with this row, as the snippets print it.
+pub fn row_json(row: &[(String, Value)]) -> String {
+    object(row.iter().map(|(name, value)| (name, value)), Language::Json)
 }
 
 fn literal(value: &Value, language: Language) -> String {

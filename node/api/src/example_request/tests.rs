@@ -92,3 +92,12 @@ fn large_requests_come_from_a_file() {
         ]
     );
 }
+
+#[test]
+fn the_snippets_of_a_row_name_its_version_and_never_send_the_example() {
+    let target = SnippetTarget { version: Some("v2"), ..TARGET };
+    let command = |value: Value| Snippets::for_row(&[("x".to_owned(), value)], false, &target).commands;
+    let curl = "curl http://10.0.0.1:8000/v1/models/digits/versions/v2:predict";
+    assert_eq!(command(Value::Null), [format!(r#"{curl} -d '{{"x": null}}'"#)]);
+    assert_eq!(command(json!(vec![1; 2_000])), [format!("{curl} -d @request.json")]);
+}

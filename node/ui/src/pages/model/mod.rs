@@ -235,7 +235,7 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
             header { h2 { "Try it" } }
             div.halves {
                 div {
-                    (try_it::form(model, &page.trial.inputs, &page.trial.fields, view))
+                    (try_it::form(model, &page.trial, view))
                     @if page.trial.has_placeholders {
                         p.more.soft { "These values are placeholders. Push the model with " code { "--sample" } " to get a real row." }
                     }
