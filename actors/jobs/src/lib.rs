@@ -648,7 +648,9 @@ impl Kind for Job {
 
     fn summary(&self) -> String {
         let schedule = match &self.schedule {
-            Some(schedule) if !self.is_stream() => format!(", at {schedule}"),
+            Some(schedule) if !self.is_stream() => {
+                format!(", at {schedule} {}", self.time_zone.as_deref().unwrap_or("UTC"))
+            }
             _ => String::new(),
         };
         format!("{} from {} to {}{schedule}", self.model, self.from.all().join(", "), self.to)

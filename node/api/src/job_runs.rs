@@ -97,6 +97,18 @@ impl RunView {
         json
     }
 
+    /// Lines about the run's input columns, its warning and its bad rows. They have no values of rows.
+    pub fn notes(&self) -> Vec<String> {
+        let run = &self.run;
+        let mut notes = Vec::new();
+        // `fed` describes which columns feed the model's inputs.
+        notes.extend((!run.fed.is_empty()).then(|| format!("run {} reads {}", self.id, run.fed)));
+        notes.extend((!run.warning.is_empty()).then(|| format!("warning: {}", run.warning)));
+        notes.extend(run.place_of_bad_rows().map(|address| format!("its bad rows are in {address}")));
+        notes.extend(run.first_bad_rows.iter().map(|row| format!("  {row}")));
+        notes
+    }
+
     /// Sums a count over the parts. A run that is over has no parts, so its `final_total` is used.
     fn sum(&self, count_of: impl Fn(&Partition) -> u64, final_total: u64) -> u64 {
         if self.run.state.is_over() {

@@ -19,7 +19,7 @@ use super::{job_parts, stream_plots};
 use crate::action::{ActionForm, ActionResult, PageAction};
 use crate::admin_client::AdminApi;
 use crate::declared;
-use crate::formatting::{count, duration};
+use crate::formatting::{count, count_with_noun, duration};
 use crate::frame::{Page, PageRequest};
 use crate::parts::{self, Tone, empty_state, heading, state};
 use crate::span::TimeRange;
@@ -52,16 +52,18 @@ pub(crate) enum JobAction {
 const RUNS: HtmlTable<'static, RunView> =
     HtmlTable { kind: "runs", columns: &COLUMNS, name: |run_view| &run_view.id };
 
-const COLUMNS: [ColumnDef<RunView>; 7] = [
+const COLUMNS: [ColumnDef<RunView>; 8] = [
     ColumnDef {
-        title: "Started",
+        title: "Run",
         class: "",
         key: |_| SortKey::Nothing,
-        cell: |run_view, view| {
-            let started =
-                [&run_view.run.started, &run_view.run.at].into_iter().find_map(|time| time.parse().ok())?;
-            Some(view.time(started))
-        },
+        cell: |run_view, view| Some(run_name(run_view, view)),
+    },
+    ColumnDef {
+        title: "Started",
+        class: "wide",
+        key: |_| SortKey::Nothing,
+        cell: |run_view, view| Some(view.time(run_view.run.started.parse().ok()?)),
     },
     ColumnDef {
         title: "State",
@@ -92,7 +94,7 @@ const COLUMNS: [ColumnDef<RunView>; 7] = [
     },
     ColumnDef {
         title: "Not scored",
-        class: "num wide",
+        class: "num",
         key: |_| SortKey::Nothing,
         cell: |run_view, _| (run_view.bad_rows() > 0).then(|| html! { (count(run_view.bad_rows())) }),
     },
@@ -107,6 +109,19 @@ const COLUMNS: [ColumnDef<RunView>; 7] = [
     },
 ];
 
+/// The date whose data a run scores, if a schedule or a caller has chosen one, and the run's ids.
+fn run_name(RunView { id, run, .. }: &RunView, view: &PageContext) -> Markup {
+    html! {
+        @if !run.day.is_empty() {
+            div { "for " (run.day) }
+        } @else if let Ok(at) = run.at.parse() && run.is_dated {
+            div { "for " (view.time_with_zone(at)) }
+        }
+        div.small.soft { (id) }
+        @if !run.run_id.is_empty() { div.small.soft.long { (run.run_id) } }
+    }
+}
+
 fn stage(run: &Run) -> Markup {
     let word = run.state.name();
     html! {
@@ -116,7 +131,7 @@ fn stage(run: &Run) -> Markup {
             RunStage::Planning | RunStage::Scoring | RunStage::Committing => (state(Tone::Moves, word)),
             RunStage::Done | RunStage::Cancelled => span.soft { (word) },
         }
-        @if !run.reason.is_empty() { br; span.small.soft.long { (run.reason) } }
+        @if !run.reason.is_empty() { br; span.small.soft.long { (parts::message(&run.reason)) } }
     }
 }
 
@@ -150,8 +165,20 @@ impl Job {
         }
     }
 
-    fn action(&self, steering: JobAction, view: &PageContext) -> PageAction<'static> {
+    /// Describes the work that a cancelled run keeps.
+    fn cancel_effect(&self) -> String {
+        let parts = self.active_run().into_iter().flat_map(|run_view| &run_view.parts);
+        let rows: Vec<u64> = parts.filter(|(_, part)| part.is_done()).map(|(_, part)| part.rows).collect();
+        format!(
+            "None of its predictions are published. It can be resumed, and keeps only its finished parts: now {} with {}.",
+            count_with_noun(rows.len(), "part"),
+            count_with_noun(rows.iter().sum::<u64>() as usize, "row"),
+        )
+    }
+
+    fn offer(&self, steering: JobAction, view: &PageContext) -> Markup {
         let name = &self.resource.name;
+        let cancel_effect = self.cancel_effect();
         let (verb, button, class, question, effect) = match (steering, self.is_stream()) {
             (JobAction::Run, false) => (
                 "run",
@@ -167,13 +194,9 @@ impl Job {
                 format!("Start the stream {name}?"),
                 "It continues after the last message that it scored.",
             ),
-            (JobAction::Cancel, false) => (
-                "cancel",
-                "Cancel",
-                "risky",
-                format!("Cancel the run of {name}?"),
-                "None of its predictions are published. It can be resumed, and keeps the rows that it has scored.",
-            ),
+            (JobAction::Cancel, false) => {
+                ("cancel", "Cancel", "risky", format!("Cancel the run of {name}?"), cancel_effect.as_str())
+            }
             (JobAction::Cancel, true) => (
                 "cancel",
                 "Stop",
@@ -186,7 +209,7 @@ impl Job {
                 "Resume",
                 "main",
                 format!("Resume the last run of {name}?"),
-                "It continues where it stopped, and scores no row twice.",
+                "It keeps its finished parts, and scores the others from their beginning.",
             ),
         };
 
@@ -203,6 +226,7 @@ impl Job {
             command: format!("starling job {verb} {name}"),
             seen: None,
         }
+        .offer(view)
     }
 }
 
@@ -241,10 +265,10 @@ fn show(job: &Job, view: &PageContext) -> Markup {
                 p { (resources::render_state(&job.resource)) }
                 p.long { (summary(job, view)) }
                 @if let Some(next) = job.resource.status.next_run() {
-                    p { "The next run starts at " (view.time(next)) "." }
+                    p { "The next run starts at " (view.time_with_zone(next)) "." }
                 }
             }
-            div.actions { @for steering in job.allowed_actions() { (job.action(steering, view).offer(view)) } }
+            div.actions { @for steering in job.allowed_actions() { (job.offer(steering, view)) } }
         }
         @if let Some(series) = &job.series { (stream_plots::section(series, view)) }
         @if let Some(run_view) = job.active_run() {
@@ -304,8 +328,6 @@ fn missing_dates(job: &Job) -> Markup {
 
 fn runs(job: &Job, view: &PageContext) -> Markup {
     let newest: Vec<RunView> = job.runs.iter().rev().cloned().collect();
-    let has_bad_rows = newest.iter().any(|run_view| run_view.bad_rows() > 0);
-    let fed = newest.first().map(|run_view| run_view.run.fed.as_str()).filter(|fed| !fed.is_empty());
     html! {
         section {
             (heading("Runs", &format!("starling describe job {}", job.resource.name)))
@@ -314,21 +336,13 @@ fn runs(job: &Job, view: &PageContext) -> Markup {
             } @else {
                 (RUNS.excerpt(&newest, view))
             }
-            @if let Some(fed) = fed { p.more.soft.long { "The newest run reads " (fed) "." } }
-            @if let Some(spec) = job.spec.as_ref() && has_bad_rows { (bad_rows(spec)) }
-        }
-    }
-}
-
-/// Shows where the rows that could not be scored are stored.
-fn bad_rows(spec: &Spec) -> Markup {
-    // Bad rows go to a separate table if the output is a table, and to a folder if it is a folder.
-    let end = if spec.to.ends_with('/') { "/" } else { "" };
-    html! {
-        p.more.soft.long {
-            "Rows that could not be scored are written to " (spec.to) "_bad_rows" (end)
-            " once their run is done, each with its position, reason and values. A run with more than "
-            (count(spec.errors_max())) " of them fails."
+            @for (index, run_view) in newest.iter().enumerate() {
+                @let notes = run_view.notes();
+                @if !notes.is_empty() && (index == 0 || run_view.bad_rows() > 0) {
+                    h3.after { "Run " (run_view.id) }
+                    ul.notes.long { @for note in notes { li { (note) } } }
+                }
+            }
         }
     }
 }
@@ -423,6 +437,8 @@ mod tests {
             version: "v7".to_owned(),
             rows: 2_961_077,
             bad_rows: 41,
+            bad_rows_at: "/scores/_bad_rows/".to_owned(),
+            first_bad_rows: vec!["line 3: '<tenure>' is not a number".to_owned()],
             ..done.run
         };
         let page = render(&batch(vec![failed, done]), Role::Deployer);
@@ -431,7 +447,8 @@ mod tests {
             "no file matches &lt;b&gt;&amp;&quot;",
             ">6 min<",
             ">2\u{202f}961\u{202f}077<",
-            "written to /out/_bad_rows/ once",
+            "its bad rows are in /scores/_bad_rows/",
+            "line 3: '&lt;tenure&gt;' is not a number",
             "action=\"../jobs/nightly/run\"",
             "model: churn",
         ] {
@@ -439,6 +456,27 @@ mod tests {
         }
         assert!(page.find("runs-b") < page.find("runs-a"), "the newest run comes first: {page}");
         assert!(render(&batch(Vec::new()), Role::Viewer).contains("Run now requires the role deployer."));
+    }
+
+    #[test]
+    fn a_waiting_run_has_its_date_and_its_id_but_no_start() {
+        let at = "2026-12-01T00:00:00Z".to_owned();
+        let run = Run { at, day: "2026-12-01".to_owned(), is_dated: true, ..Run::default() };
+        let page =
+            render(&batch(vec![RunView { id: "A1".to_owned(), run, parts: Vec::new() }]), Role::Viewer);
+        assert!(
+            page.contains(">for 2026-12-01<") && page.contains(">A1<") && !page.contains("Started"),
+            "{page}"
+        );
+    }
+
+    #[test]
+    fn the_cancel_dialog_counts_only_the_rows_of_finished_parts() {
+        let done = Partition { pieces: vec!["a".to_owned()], rows: 500, ..Partition::default() };
+        let open = Partition { rows: 38_192, ..Partition::default() };
+        let parts = vec![("0000".to_owned(), done), ("0001".to_owned(), open)];
+        let page = render(&batch(vec![RunView { parts, ..run("a", RunStage::Scoring) }]), Role::Deployer);
+        assert!(page.contains("keeps only its finished parts: now 1 part with 500 rows."), "{page}");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use starling_jobs::protocol::StreamReport;
 use starling_jobs::run::{Partition, RunStage};
 
 use crate::formatting::{count, duration, percent};
-use crate::parts::{class, heading};
+use crate::parts::{class, excerpt_note, heading};
 use crate::table::{ColumnDef, HtmlTable, SortKey};
 use crate::view::PageContext;
 
@@ -187,6 +187,7 @@ fn scoring(run_view: &RunView, view: &PageContext) -> Markup {
         p.soft.small { "Done: " (done) ", being scored: " (in_progress) ", waiting: " (waiting) "." }
         @if !open.is_empty() {
             div.after { (PARTS.excerpt(&open[..open.len().min(DISPLAYED_MAX)], view)) }
+            (excerpt_note(DISPLAYED_MAX, open.len(), "unfinished parts", &html! { "Each has a square above." }))
         }
     }
 }

@@ -98,7 +98,7 @@ const COLUMNS: [ColumnDef<ResourceRow>; 6] = [
         title: "Next",
         class: "num wide",
         key: |resource| SortKey::Text(resource.status.next.clone()),
-        cell: |resource, view| resource.status.next_run().map(|at| view.time(at)),
+        cell: |resource, view| resource.status.next_run().map(|at| view.time_with_zone(at)),
     },
     ColumnDef {
         title: "Since",

@@ -85,16 +85,9 @@ fn lines(job: &Resource, now: Timestamp) -> Vec<String> {
     lines.push(String::new());
     lines.extend(output::table_lines(&columns, runs.iter().rev().map(row).collect()));
 
-    // `fed` describes which columns feed the model's inputs.
-    if let Some(view) = runs.last().filter(|view| !view.run.fed.is_empty()) {
-        lines.extend([String::new(), format!("run {} reads {}", view.id, view.run.fed)]);
-    }
-    if let Some(view) = runs.last().filter(|view| !view.run.warning.is_empty()) {
-        lines.push(format!("warning: {}", view.run.warning));
-    }
-    if let Some(RunView { run, .. }) = runs.last() {
-        lines.extend(run.place_of_bad_rows().map(|address| format!("its bad rows are in {address}")));
-        lines.extend(run.first_bad_rows.iter().map(|row| format!("  {row}")));
+    if let Some(notes) = runs.last().map(RunView::notes).filter(|notes| !notes.is_empty()) {
+        lines.push(String::new());
+        lines.extend(notes);
     }
 
     let missing = RunView::missing_dates(job);
