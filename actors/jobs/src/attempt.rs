@@ -129,6 +129,8 @@ impl Attempt {
         reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
         let is_permanent = matches!(error, WorkError::Permanent(_));
         let Assignment { job, run, kind, .. } = &*self.assignment;
+        tracing::warn!(job = %job.key.name, run = run.id, reason, "a job's work has failed");
+
         match kind {
             AssignmentKind::Consume(_) if self.started.elapsed() >= CONSUMER_STABLE_AFTER => {
                 self.update(&Partition { tries: 1, is_permanent, reason, ..self.partition() })

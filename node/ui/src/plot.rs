@@ -159,7 +159,7 @@ fn area(axis: Axis, band: &[(f64, f64)]) -> String {
 }
 
 impl Plot<'_> {
-    /// The legend shows the last value of each line.
+    /// The legend shows the last known value of each line.
     pub(crate) fn show(&self, view: &PageContext) -> Markup {
         self.show_within(&UNBOUNDED, view)
     }
@@ -212,7 +212,7 @@ impl Plot<'_> {
                         span.key {
                             svg aria-hidden="true" { line.(line.class) x2="100%" y1="50%" y2="50%" {} }
                             (line.name) " "
-                            @let newest = line.values.last().copied().flatten();
+                            @let newest = line.values.iter().rev().find_map(|value| *value);
                             span.now {
                                 @match legend.get(position) {
                                     Some(text) => (text),
@@ -387,7 +387,7 @@ mod tests {
             "aria-label=\"Failed requests of &lt;b&gt;&amp;&quot;\"",
             "data-from=\"2026-12-22T13:32:00Z\" data-step=\"900\" data-last=\"4\"",
             "data-low=\"0\" data-high=\"4\" data-digits=\"2\" data-unit=\"%\"",
-            "<span class=\"now\">–</span>",
+            "<span class=\"now\">0.0%</span>",
             "<span class=\"now\">2.3%</span>",
             "<text y=\"0%\" dy=\"12\">4%</text><text y=\"50%\" dy=\"-4\">2%</text>",
             "<path class=\"limit\" d=\"M0,75.0H4\"></path>",

@@ -7,6 +7,7 @@ use std::fmt::Debug;
 use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
+use serde_json::{Map, Value};
 use tokio::sync::watch;
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
@@ -119,6 +120,37 @@ pub fn level_of(line: &str) -> Option<(Level, usize)> {
     let head = &line[..line.floor_char_boundary(HEAD_BYTES)];
     let found = LEVELS.iter().filter_map(|(word, level)| Some((head.find(*word)?, *word, *level)));
     found.min_by_key(|(at, ..)| *at).map(|(at, word, level)| (level, at + word.len()))
+}
+
+/// A pretty or JSON log line as pages show it: without its time, its level and its colours.
+pub fn displayed_text(line: &str) -> String {
+    match serde_json::from_str::<Map<String, Value>>(line) {
+        Ok(fields) => from_fields(fields),
+        Err(_) => without_colours(&line[level_of(line).map_or(0, |(_, after)| after)..]).trim().to_owned(),
+    }
+}
+
+/// The message, followed by the line's other fields.
+fn from_fields(mut fields: Map<String, Value>) -> String {
+    let message = fields.remove("message").unwrap_or_default();
+    let others = fields.into_iter().filter(|(name, _)| !["timestamp", "level"].contains(&name.as_str()));
+    let others = others.map(|(name, value)| format!(" {name}={}", describe(&value)));
+    format!("{}{}", describe(&message), others.collect::<String>()).trim().to_owned()
+}
+
+fn describe(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Null => String::new(),
+        other => other.to_string(),
+    }
+}
+
+/// Removes ANSI colour codes, which run from `ESC [` to the next `m`.
+fn without_colours(text: &str) -> String {
+    let mut parts = text.split("\u{1b}[");
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |text, part| text + part.split_once('m').map_or("", |(_, rest)| rest))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ mod metrics;
 mod otlp;
 
 pub use gpus::{GpuInventory, Gpus};
-pub use log_buffer::{BufferedLine, level_of, newest_lines};
+pub use log_buffer::{BufferedLine, displayed_text, level_of, newest_lines};
 pub use log_lines::write_stderr;
 pub use logs::start_logs;
 pub use metrics::Metrics;

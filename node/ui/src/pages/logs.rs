@@ -7,9 +7,8 @@ use futures::TryStreamExt;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use maud::{Markup, html};
-use serde_json::{Map, Value};
 use starling_proto::admin::{LogsRequest, LogsResponse, Model, Version};
-use starling_server::telemetry::level_of;
+use starling_server::telemetry::{displayed_text, level_of};
 use tonic::Status;
 
 use crate::admin_client::AdminApi;
@@ -76,41 +75,12 @@ impl From<Vec<LogsResponse>> for LogData {
 
 /// Returns the level of a line, and its text for display.
 fn read(line: &str) -> (&'static str, String) {
-    let (level, rest) = match level_of(line) {
-        Some((level, after)) => (level.as_str(), &line[after..]),
-        None => ("", line),
-    };
-    let text = match serde_json::from_str::<Map<String, Value>>(line) {
-        Ok(fields) => from_fields(fields),
-        Err(_) => without_colours(rest).trim().to_owned(),
-    };
+    let level = level_of(line).map_or("", |(level, _)| level.as_str());
+    let text = displayed_text(line);
     match text.char_indices().nth(CHARACTERS_MAX) {
         Some((end, _)) => (level, format!("{}…", &text[..end])),
         None => (level, text),
     }
-}
-
-/// The message, followed by the line's other fields.
-fn from_fields(mut fields: Map<String, Value>) -> String {
-    let message = fields.remove("message").unwrap_or_default();
-    let others = fields.into_iter().filter(|(name, _)| !["timestamp", "level"].contains(&name.as_str()));
-    let others = others.map(|(name, value)| format!(" {name}={}", describe(&value)));
-    format!("{}{}", describe(&message), others.collect::<String>()).trim().to_owned()
-}
-
-fn describe(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        Value::Null => String::new(),
-        other => other.to_string(),
-    }
-}
-
-/// Removes ANSI colour codes, which run from `ESC [` to the next `m`.
-fn without_colours(text: &str) -> String {
-    let mut parts = text.split("\u{1b}[");
-    let first = parts.next().unwrap_or_default().to_owned();
-    parts.fold(first, |text, part| text + part.split_once('m').map_or("", |(_, rest)| rest))
 }
 
 /// Parses the query parameter `name` as a time. A time without an offset, as forms send it, is in the page's zone.

@@ -16,7 +16,7 @@ use crate::servers::Node;
 use crate::servers::admin::other_nodes::{NODE_TIMEOUT, client, others, requested_peer, unresponsive_node};
 use crate::servers::admin::{Caller, ResponseStream, streams};
 use crate::servers::auth::auth_context::ModelPatterns;
-use crate::telemetry::{BufferedLine, level_of, newest_lines};
+use crate::telemetry::{BufferedLine, displayed_text, level_of, newest_lines};
 
 const LINES_WAITING_MAX: usize = 256;
 
@@ -122,7 +122,12 @@ fn is_wanted(line: &BufferedLine, request: &LogsRequest, level: Option<Level>) -
         && (*until_unix_us == 0 || line.unix_us < *until_unix_us)
         && level.is_none_or(|level| level_of(&line.line).is_some_and(|(line_level, _)| line_level <= level))
         && (model.is_empty() || line.model == *model)
-        && line.line.contains(about.as_str())
+        && (about.is_empty() || searchable(&displayed_text(&line.line)).contains(&searchable(about)))
+}
+
+/// A search ignores case, and the quotes that only some fields have around their values.
+fn searchable(text: &str) -> String {
+    text.to_lowercase().replace('"', "")
 }
 
 /// Sends the buffered lines of these nodes in time order, then new lines as they arrive.
@@ -240,6 +245,22 @@ mod tests {
             assert_eq!(is_wanted(&line, &request, level), expected, "{level:?} {request:?}");
         }
         assert!(wanted_level("loud").unwrap_err().message().contains("is 'loud'"));
+    }
+
+    #[test]
+    fn a_search_matches_the_displayed_text_in_any_case() {
+        for line in [
+            r#"{"level":"WARN","message":"notification failed","model":"churn"}"#,
+            "\u{1b}[33m WARN\u{1b}[0m notification failed \u{1b}[3mmodel\u{1b}[0m\u{1b}[2m=\u{1b}[0m\"churn\"",
+        ] {
+            let line = BufferedLine { number: 0, unix_us: 20, line: line.into(), model: String::new() };
+            for (about, expected) in
+                [("model=churn", true), ("NOTIFICATION", true), ("message", false), ("0m", false)]
+            {
+                let request = LogsRequest { about: about.to_owned(), ..LogsRequest::default() };
+                assert_eq!(is_wanted(&line, &request, None), expected, "{about} in {line:?}");
+            }
+        }
     }
 
     #[test]

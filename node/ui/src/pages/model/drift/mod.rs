@@ -22,7 +22,7 @@ use crate::background::CallProgress;
 use crate::formatting::{count, count_with_noun, percent};
 use crate::frame::{Page, PageRequest};
 use crate::layout;
-use crate::parts::{Tone, bar, command, state};
+use crate::parts::{Tone, bar, command, excerpt_note, state};
 use crate::view::PageContext;
 
 const LAST_DEFAULT: Duration = Duration::from_hours(24);
@@ -158,20 +158,24 @@ fn show(
         }
         @match &selection.problem {
             Some(problem) => { p.notice.after.long { "The time range cannot be used: " (problem) "." } }
-            None => (found.show(view, advice, |found| distributions(found, selection.every, view))),
+            None => (found.show(view, advice, |found| distributions(found, selection, view))),
         }
     }
 }
 
-fn distributions(found: &DriftResponse, every: PeriodLength, view: &PageContext) -> Markup {
+fn distributions(found: &DriftResponse, selection: &DriftSelection<'_>, view: &PageContext) -> Markup {
     let drifted = found.columns.iter().filter(|column| column.drifted).count();
     let baseline = if found.version.is_empty() { "before" } else { "training" };
 
     // A text or a vector is one input with several measurements.
     let inputs = found.alert.as_ref().map_or(0, |alert| alert.columns as usize);
     let noun = if (1..found.columns.len()).contains(&inputs) { "measurement" } else { "column" };
+    // Alerts evaluate the last day, so their count says nothing about another range.
+    let is_last_day = selection.last == LAST_DEFAULT && selection.until.is_none();
+    let rest = html! { code { "starling drift" } " lists all of them." };
+    let since = |column: &ColumnDrift| over_time::drifted_since(&found.periods, &column.name, view);
     html! {
-        (over_time::show(&found.periods, every, view))
+        (over_time::show(&found.periods, selection, view))
         section {
             header { h2 {
                 @if found.columns.is_empty() { "No column could be compared" }
@@ -185,20 +189,18 @@ fn distributions(found: &DriftResponse, every: PeriodLength, view: &PageContext)
                     "of version " (found.version) " are compared with " (count(found.baseline_rows)) " rows of " (found.reference) "."
                 }
             }
-            @if let Some(alert) = found.alert.as_ref().filter(|alert| alert.columns > 0) {
+            @if let Some(alert) = found.alert.as_ref().filter(|alert| alert.columns > 0) && is_last_day {
                 p.soft.long {
                     "By the stricter threshold of alerts, drift is " (percent(alert.drifted.len() as f64 / f64::from(alert.columns)))
-                    ": " (alert.drifted.len()) " of " (alert.columns) " inputs and outputs. The model's page names those of the last day, "
-                    "against the training data and the rest of the last 30 days."
+                    ": " (alert.drifted.len()) " of " (alert.columns) " inputs and outputs in the last day. "
+                    "The model's page names those that differ from the training data and the rest of the last 30 days."
                 }
             }
             (report::notes(&found.notes))
             div.plots.distributions.after {
-                @for column in found.columns.iter().take(PLOTS_MAX) { (distribution(column, baseline)) }
+                @for column in found.columns.iter().take(PLOTS_MAX) { (distribution(column, baseline, since(column))) }
             }
-            @if found.columns.len() > PLOTS_MAX {
-                p.more.soft { "The first " (PLOTS_MAX) " columns are drawn. " code { "starling drift" } " lists all of them." }
-            }
+            (excerpt_note(PLOTS_MAX, found.columns.len(), "columns", &rest))
         }
         @if !found.other_columns.is_empty() || !found.other_columns_problem.is_empty() {
             section {
@@ -208,8 +210,9 @@ fn distributions(found: &DriftResponse, every: PeriodLength, view: &PageContext)
                     @if !found.other_columns_problem.is_empty() { " That is not possible now: " (found.other_columns_problem) "." }
                 }
                 div.plots.distributions.after {
-                    @for column in found.other_columns.iter().take(PLOTS_MAX) { (distribution(column, "before")) }
+                    @for column in found.other_columns.iter().take(PLOTS_MAX) { (distribution(column, "before", None)) }
                 }
+                (excerpt_note(PLOTS_MAX, found.other_columns.len(), "columns", &rest))
             }
         }
         @if !found.left_out.is_empty() {
@@ -221,14 +224,17 @@ fn distributions(found: &DriftResponse, every: PeriodLength, view: &PageContext)
     }
 }
 
-fn distribution(column: &ColumnDrift, baseline: &str) -> Markup {
+fn distribution(column: &ColumnDrift, baseline: &str, since: Option<Markup>) -> Markup {
     html! {
         figure.plot {
             figcaption {
                 b.long { (column.name) @if !column.source.is_empty() { " (" (column.source) ")" } }
                 @if column.drifted { (state(Tone::Waits, "drifted")) }
                 @if column.alarming { (state(Tone::Waits, "counts for alerts")) }
-                span.score { (column.measure) " " (format!("{:.3}", column.score)) }
+                span.score {
+                    @if let Some(since) = since { b { (since) } ". " }
+                    (column.measure) " " (format!("{:.3}", column.score))
+                }
             }
             @if column.bins.is_empty() { (categories(&column.categories, baseline)) } @else { (histogram(column, baseline)) }
             p.more.soft {
@@ -326,10 +332,10 @@ pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>, he
     // A link from another site must not start a query of the inference log.
     let found = if selection.problem.is_none() && query::is_user_initiated(&headers) {
         let request = selection.request();
-        let caller = api.clone();
-        let key = format!("{request:?} {:?}", selection.references);
+        let may_zoom = view.parameter("every").is_empty();
+        let key = format!("{request:?} {:?} {may_zoom}", selection.references);
         api.leader.drifts.renew_on_reload(&key, &headers);
-        api.leader.drifts.progress(key, async move { caller.drift(request).await }).await
+        api.leader.drifts.progress(key, over_time::fetch(api.clone(), request, may_zoom)).await
     } else {
         CallProgress::NotStarted
     };

@@ -42,7 +42,7 @@ pub(super) fn show(found: &QualityPanel, metric: &str, axis: &TimeAxis, view: &P
             @if metric != COVERAGE { (plot(measured, versions, COVERAGE, axis, &changes, view)) }
         }
         p.more.soft {
-            "The legend shows the last period. A period with too few labels leaves a gap. "
+            "The legend shows the last known value. A period with too few labels leaves a gap. "
             @if !changes.is_empty() { "Dotted lines mark changes of the traffic split. " }
             @if hidden > 0 { "Only the " (versions.len()) " versions that served most recently are drawn." }
         }
