@@ -53,6 +53,15 @@ pub(crate) fn page(view: &PageContext, title: &str, is_live: bool, content: &Mar
     Html(page.into_string())
 }
 
+/// Whether the user's role may open a general page, such as `query`.
+pub(crate) fn may_open(path: &str, view: &PageContext) -> bool {
+    match path {
+        "query" | "sql" => view.may("Query"),
+        "logs" => view.may("Logs"),
+        _ => true,
+    }
+}
+
 fn top(view: &PageContext) -> Markup {
     html! {
         header.top {
@@ -62,7 +71,7 @@ fn top(view: &PageContext) -> Markup {
             @if view.role > Role::Anyone {
                 button.menu popovertarget="pages" { "Menu" }
                 nav.pages #pages popover aria-label="Pages" {
-                    @for (path, title) in PAGES {
+                    @for (path, title) in PAGES.into_iter().filter(|(path, _)| may_open(path, view)) {
                         @let is_here = view.section() == path;
                         a href=(view.link(&[path])) aria-current=[is_here.then_some("page")] { (title) }
                     }
@@ -165,6 +174,13 @@ mod tests {
             assert!(rendered.contains(part), "{part}: {rendered}");
         }
         assert!(!rendered.contains("href=\"/") && !rendered.contains("style="), "{rendered}");
+    }
+
+    #[test]
+    fn the_menu_has_only_pages_that_the_role_may_open() {
+        for (role, expected) in [(Role::Predictor, false), (Role::Deployer, true)] {
+            assert_eq!(top(&PageContext::for_test("/ui/", role)).into_string().contains(">SQL<"), expected);
+        }
     }
 
     #[test]

@@ -20,7 +20,7 @@ const EVENTS: usize = 50;
 const CHARACTERS_MAX: usize = 2_000;
 /// Filters: parameter, title and example.
 const FILTERS: [(&str, &str, &str); 3] =
-    [("about", "About", "model/eta"), ("who", "By", "token:ci"), ("kind", "Kind", "RouteSet")];
+    [("about", "About", "eta or model/eta"), ("who", "By", "token:ci"), ("kind", "Kind", "RouteSet")];
 
 #[derive(Default)]
 struct Events {

@@ -299,7 +299,7 @@ fn lines(log: &LogData, has_all_nodes: bool, view: &PageContext) -> Markup {
         @if log.lines.is_empty() {
             p.more.soft { "No lines match. Each node keeps its newest 10\u{202f}000 lines." }
         } @else {
-            table.after {
+            table.lines.after {
                 thead { tr {
                     th scope="col" { "Time" }
                     @if has_all_nodes { th scope="col" { "Node" } }

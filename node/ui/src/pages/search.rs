@@ -12,7 +12,7 @@ use super::{documents, nodes, rollouts};
 use crate::admin_client::AdminApi;
 use crate::frame::PageRequest;
 use crate::view::PageContext;
-use crate::{layout, subject};
+use crate::{layout, parts, subject};
 
 /// Maximum number of names that are listed.
 const DISPLAYED_MAX: usize = 50;
@@ -20,30 +20,45 @@ const DISPLAYED_MAX: usize = 50;
 /// The pseudo-section of a `Destination` that is a general page, such as `logs`, and not an object.
 const PAGE: &str = "page";
 /// The general pages. Each resource kind adds its list page to these.
-const PAGES: [&str; 6] = ["models", "rollouts", "nodes", "events", "logs", "query"];
+const PAGES: [&str; 8] = ["overview", "models", "rollouts", "nodes", "events", "logs", "query", "sql"];
+/// The pseudo-section of a version, whose name is such as `eta v5`.
+const VERSION: &str = "version";
 
 /// Section and name of a page, such as `("models", "eta")`.
 type Destination = (&'static str, String);
 
 /// All destinations, except those whose list cannot be fetched now.
-async fn gather(api: &AdminApi) -> Vec<Destination> {
+async fn gather(api: &AdminApi, view: &PageContext) -> Vec<Destination> {
     let known = ListRequest { stale: true, ..ListRequest::default() };
     let resources = join_all(KINDS.iter().map(|kind| api.all_resources(kind.name)));
     let (models, nodes, rollouts, resources) =
         tokio::join!(api.list_models(known), nodes::gather(api), rollouts::gather(api), resources,);
-    let models = models.unwrap_or_default().models.into_iter().map(|model| ("models", model.name));
+    let models = models.unwrap_or_default().models;
+    let versions = models.iter().flat_map(|model| {
+        model.versions.iter().map(move |version| (VERSION, format!("{} {}", model.name, version.label)))
+    });
+    let models = models.iter().map(|model| ("models", model.name.clone())).chain(versions);
     let rollouts = rollouts.into_iter().flatten().map(|rollout| ("rollouts", rollout.name));
     let resources = KINDS.iter().zip(resources).flat_map(|(kind, all)| {
         all.into_iter().flatten().map(move |resource| (kind.list_name(), resource.name))
     });
     let nodes = nodes.into_iter().flatten().map(|node| ("nodes", node.id));
-    let pages =
-        PAGES.into_iter().chain(KINDS.iter().map(KindInfo::list_name)).map(|page| (PAGE, page.to_owned()));
+    let pages = PAGES
+        .into_iter()
+        .filter(|page| layout::may_open(page, view))
+        .chain(KINDS.iter().map(KindInfo::list_name))
+        .map(|page| (PAGE, page.to_owned()));
     models.chain(rollouts).chain(resources).chain(nodes).chain(pages).collect()
 }
 
 fn address(destination: &Destination, view: &PageContext) -> String {
     match destination {
+        (PAGE, page) if page == "overview" => view.link(&[]),
+        (PAGE, page) if page == "sql" => view.link(&["query"]),
+        (VERSION, name) => {
+            let (model, label) = name.split_once(' ').unwrap_or_default();
+            view.link(&["models", model, "versions", label])
+        }
         (PAGE, page) if find_kind(page).is_some() => documents::list_address(page, view),
         (PAGE, page) => view.link(&[page]),
         (section, name) if find_kind(section).is_some() && !documents::has_pages(section) => {
@@ -56,6 +71,10 @@ fn address(destination: &Destination, view: &PageContext) -> String {
 /// Returns the destinations whose names contain the text. If exactly one matches it in full, as `eta` or as
 /// `model/eta`, returns only that one.
 fn find_destinations(mut destinations: Vec<Destination>, text: &str) -> Vec<Destination> {
+    // A version is found only with its model and a label, so that a part of a name still leads to the model.
+    let text = text.strip_prefix("version ").unwrap_or(text);
+    destinations.retain(|(section, _)| *section != VERSION || text.contains(' '));
+
     let named = text.parse().ok().and_then(|object| {
         subject::page_of(&object).or_else(|| Some((find_kind(object.kind())?.list_name(), object.name())))
     });
@@ -88,6 +107,7 @@ fn show(text: &str, destinations: &[Destination], view: &PageContext) -> Markup 
                 li { a href=(address(destination, view)) { (destination.1) } " " span.soft { (destination.0) } }
             }
         }
+        (parts::excerpt_note(DISPLAYED_MAX, destinations.len(), "results", &html! { "Type more of the name." }))
     }
 }
 
@@ -97,7 +117,7 @@ pub(crate) async fn page(page_request: PageRequest) -> Response {
     if text.parse::<Decision>().is_ok() {
         return Redirect::to(&view.link(&["decisions", text])).into_response();
     }
-    let destinations = find_destinations(gather(api).await, text);
+    let destinations = find_destinations(gather(api, view).await, text);
     if let [destination] = destinations.as_slice() {
         return Redirect::to(&address(destination, view)).into_response();
     }
@@ -127,13 +147,24 @@ mod tests {
 
     #[test]
     fn every_kind_is_found_and_a_model_wins_over_its_capture() {
-        let destinations = [("models", "eta"), ("capture", "eta"), ("contacts", "oncall"), (PAGE, "tokens")];
+        let destinations = [
+            ("models", "eta"),
+            ("capture", "eta"),
+            ("contacts", "oncall"),
+            (PAGE, "tokens"),
+            (PAGE, "overview"),
+            (VERSION, "eta v2"),
+            (VERSION, "eta v21"),
+        ];
         let destinations = destinations.map(|(section, name)| (section, name.to_owned())).to_vec();
         let view = PageContext::for_test("/ui/go?q=x", Role::Viewer);
         for (text, expected) in [
             ("eta", "./models/eta"),
             ("capture/eta", "./resources/capture?filter=eta"),
             ("oncall", "./resources/contacts?filter=oncall"),
+            ("Overview", "./"),
+            ("eta v2", "./models/eta/versions/v2"),
+            ("version eta v2", "./models/eta/versions/v2"),
             ("tokens", "./resources/tokens"),
         ] {
             let matching = find_destinations(destinations.clone(), text);

@@ -33,7 +33,7 @@ pub struct EventsArgs {
     /// With --newest: only events before this index of the Raft log
     #[arg(long, value_name = "INDEX", default_value_t = 0, hide_default_value = true, requires = "newest")]
     before: u64,
-    /// Only events about this resource, such as model/digits, rollout/digits-v2, job/nightly or node/1003
+    /// Only events about this resource, such as model/digits, rollout/digits-v2, job/nightly or node/1003. A name alone matches every kind
     #[arg(long, value_name = "KIND/NAME", default_value = "", hide_default_value = true)]
     about: String,
     /// Only events caused by a user or node whose name contains this text, such as token:ci

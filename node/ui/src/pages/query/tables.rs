@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use maud::{Markup, html};
 use starling_monitoring::inference_log::names::BUILT_IN_TABLES;
-use starling_proto::admin::{ListRequest, Model, Tensor};
+use starling_proto::admin::{ListRequest, Model, RequestSchemaRequest, Tensor};
+use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
 use crate::admin_client::AdminApi;
@@ -151,8 +152,12 @@ pub(super) async fn gather(api: &AdminApi) -> Result<QueryTables, Status> {
     let recorded: BTreeSet<String> = captures.into_iter().map(|capture| capture.name).collect();
     let is_recorded = |model: &&Model| recorded.contains(&model.name);
     let recorded: Vec<&Model> = models.models.iter().filter(is_recorded).collect();
-    let mut visible: Vec<QueryTable> =
-        recorded.iter().take(MODELS_MAX).map(|model| for_model(model)).collect();
+    let mut visible = Vec::new();
+    for model in recorded.iter().take(MODELS_MAX) {
+        let request = RequestSchemaRequest { model: model.name.clone(), version: String::new() };
+        let schema = api.request_schema(request).await.map(RequestSchema::from_wire).unwrap_or_default();
+        visible.push(for_model(model, &schema));
+    }
     if !visible.is_empty() {
         let predictions = [&[("model", "text")][..], &COMMON].concat();
         visible.push(QueryTable { about: "of all models", ..table("predictions", &predictions) });
@@ -172,7 +177,7 @@ fn table(name: &str, columns: &[(&str, &str)]) -> QueryTable {
 }
 
 /// Inputs and outputs are those of the newest version.
-fn for_model(model: &Model) -> QueryTable {
+fn for_model(model: &Model, schema: &RequestSchema) -> QueryTable {
     // Without quotes, the name would refer to the built-in table.
     let is_built_in = BUILT_IN_TABLES.contains(&model.name.as_str());
     let name = if is_built_in { format!("\"{}\"", model.name) } else { quoted(&model.name) };
@@ -184,6 +189,9 @@ fn for_model(model: &Model) -> QueryTable {
         table.columns.extend(newest.inputs.iter().map(named("inputs")));
         table.columns.extend(newest.outputs.iter().map(named("outputs")));
     }
+    // A pass-through field or a lookup key that is also an input is logged as the input.
+    let kept = schema.fields.iter().filter(|field| (field.is_kept || field.is_lookup_key) && !field.is_used);
+    table.columns.extend(kept.map(|field| (format!("kept.{}", quoted(&field.name)), "as sent".to_owned())));
     table
 }
 
@@ -241,7 +249,10 @@ mod tests {
             ..Version::default()
         };
         let versions = vec![Version { inputs: vec![tensor("old")], ..Version::default() }, newest];
-        let table = for_model(&Model { name: "eta-2".to_owned(), versions, ..Model::default() });
+        let table = for_model(
+            &Model { name: "eta-2".to_owned(), versions, ..Model::default() },
+            &RequestSchema::default(),
+        );
         let tables = QueryTables { visible: vec![table], others: 980 };
         let visible = show(&Ok(tables), &PageContext::for_test("/ui/query", Role::Deployer)).into_string();
         for part in [

@@ -45,7 +45,7 @@ pub(super) fn stream(
 ) -> Result<ResponseStream<EventRecord>, Status> {
     let Caller { models, timeout, .. } = caller.clone();
     streams::followed(node, caller, WAITING_MAX, move |node, sender| async move {
-        let request = EventsRequest { about: subject_filter(&request.about)?, ..request };
+        let request = EventsRequest { about: subject_filter(&request.about), ..request };
         match request.newest {
             0 => send_history(&node, &request, &models, timeout, &sender).await,
             _ => send_newest(&node, &request, &models, timeout, &sender).await,
@@ -53,23 +53,20 @@ pub(super) fn stream(
     })
 }
 
-/// Checks the filter, and spells the kind of a resource as events do.
-fn subject_filter(about: &str) -> Result<String, Status> {
-    match about.split_once('/') {
-        Some((kind, name)) => {
-            Ok(find_kind(kind).map_or_else(|| about.to_owned(), |kind| event_text::subject(kind.name, name)))
-        }
-        None if about.is_empty() || about == "cluster" => Ok(about.to_owned()),
-        None => {
-            Err(Status::invalid_argument(format!("about: is '{about}' and must be such as model/{about}")))
-        }
-    }
+/// Spells a filter such as `models/eta` or `model eta` as events do. A name without a kind stays as it is.
+fn subject_filter(about: &str) -> String {
+    let Some((kind, name)) = about.trim().split_once(['/', ' ']) else { return about.trim().to_owned() };
+    let name = name.trim_start();
+    find_kind(kind).map_or_else(|| format!("{kind}/{name}"), |kind| event_text::subject(kind.name, name))
 }
 
 fn is_wanted(record: &HistoryRecord, request: &EventsRequest, state: &State) -> bool {
+    let is_named = |object: &String| {
+        *object == request.about || object.split_once('/').is_some_and(|(_, name)| name == request.about)
+    };
     record.principal.as_str().contains(&request.principal)
         && record.event.kind().contains(&request.kind)
-        && (request.about.is_empty() || about(&record.event, state).contains(&request.about))
+        && (request.about.is_empty() || about(&record.event, state).iter().any(is_named))
 }
 
 fn is_visible(record: &HistoryRecord, scope: Scope<'_>) -> bool {
@@ -345,11 +342,14 @@ mod tests {
             ("", "", "", true),
             ("node/1003", "token:ci", "NodeDrained", true),
             ("", "ci", "Node", true),
+            ("node 1003", "", "", true),
+            (" 1003", "", "", true),
             ("node/100", "", "", false),
+            ("model 1003", "", "", false),
             ("", "local", "", false),
             ("", "", "Route", false),
         ] {
-            let about = about.to_owned();
+            let about = subject_filter(about);
             let principal = principal.to_owned();
             let kind = kind.to_owned();
             let request = EventsRequest { about, principal, kind, ..EventsRequest::default() };
