@@ -3,6 +3,8 @@
 import os
 import re
 import shutil
+import subprocess
+import sys
 from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -44,13 +46,18 @@ MORPH = """() => {
 }"""
 
 
+def arguments(*others):
+    """The flags with which Chromium is started."""
+    return [*(f"--disable-{flag}" for flag in FLAGS), *others]
+
+
 @contextmanager
 def chromium():
     """The browser of this machine."""
     if not CHROMIUM:
         raise AssertionError("there is no chromium on the PATH: apt-get install chromium")
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=[f"--disable-{flag}" for flag in FLAGS])
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=arguments())
         try:
             yield browser
         finally:
@@ -137,3 +144,19 @@ def differences(locator, records, columns):
             if not agrees(row.get(title, "–"), value):
                 found.append(f"{title} is {row.get(title)!r} on the page, and {value!r} in the command: {row}")
     return found
+
+
+def run_snippet(code, is_shell, folder=None, **variables):
+    """Runs code that a page prints, and returns its output."""
+    command = ["sh", "-ec", code] if is_shell else [sys.executable, "-c", code]
+    paths = [str(Path(__file__).parents[2] / "clients/python"), os.environ.get("PYTHONPATH", "")]
+    variables = {**os.environ, "PYTHONPATH": os.pathsep.join(paths), **variables}
+    done = subprocess.run(command, capture_output=True, text=True, cwd=folder, env=variables, timeout=120)
+    if done.returncode != 0:
+        raise AssertionError(f"{code}\nended with {done.returncode}: {done.stderr}")
+    return done.stdout
+
+
+def snippets(part):
+    """The code in a part of a page, by its title."""
+    return dict(part.locator(".snippet").evaluate_all("all => all.map((it) => [it.previousElementSibling.textContent, it.firstChild.textContent])"))
