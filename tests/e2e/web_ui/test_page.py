@@ -19,8 +19,9 @@ from playwright.sync_api import expect
 
 import looks
 import onnx_file
-from node import BINARY, HANG_SECONDS, MODELS, Node, eventually
+from node import BINARY, HANG_SECONDS, MODELS, ROOT, Node, eventually
 from sampling import sampled
+from sum_model import sum_of
 
 NGINX = os.environ.get("NGINX", "nginx")
 MARKUP = "<b>&\"</b><script>broken = true</script>"
@@ -206,6 +207,7 @@ class Pages(unittest.TestCase):
                     self.assertEqual(self.post(page, f"nodes/{node_id}/drain"), 403)
                 page.goto(f"{url}models/eta")
                 self.assertEqual(page.get_by_role("button", name="Send request").count() > 0, role != "viewer")
+                self.assertEqual(page.get_by_role("link", name="SQL", exact=True).count() > 0, role in ("deployer", "admin"))
                 answer = page.goto(f"{url}query")
                 self.assertEqual(answer.ok, role in ("deployer", "admin"))
         self.assertNotIn("draining", nodes[0].run("get", "nodes"))
@@ -350,7 +352,8 @@ class Pages(unittest.TestCase):
         folder = self.enterContext(tempfile.TemporaryDirectory())
         os.chmod(folder, 0o755)
         paths = " ".join(f"{part}_temp_path {folder}/{part};" for part in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-        server = f"listen 127.0.0.1:{port}; location /ml/ {{ proxy_pass http://{nodes[0].rest}/; }}"
+        location = re.search("^location .*", (ROOT / "docs/guides/monitor/web-ui.md").read_text(), re.MULTILINE)[0]
+        server = f"listen 127.0.0.1:{port}; {location.replace('127.0.0.1:8000', nodes[0].rest)}"
         text = f"daemon off; pid {folder}/pid; events {{}} http {{ access_log off; {paths} server {{ {server} }} }}"
         Path(folder, "nginx.conf").write_text(text)
         nginx = subprocess.Popen([NGINX, "-e", "stderr", "-c", f"{folder}/nginx.conf"], env={})
@@ -369,6 +372,38 @@ class Pages(unittest.TestCase):
         page.get_by_role("button", name="Dark").click()
         expect(page.locator("html")).to_have_attribute("data-theme", "dark")
         self.assertEqual(page.url, f"http://127.0.0.1:{port}/ml/ui/nodes")
+
+        nodes[0].serve("proxied", "v1", sum_of("a", "b"))
+        nodes[0].serve("proxied", "v2", sum_of("a", "b", c=40.5))
+        page.goto(f"http://127.0.0.1:{port}/ml/ui/models/proxied")
+        printed = looks.snippets(page)
+        page.evaluate("look()")
+        self.assertEqual(looks.snippets(page), printed, "an update keeps the prefix")
+        self.assertIn(f"127.0.0.1:{port}/ml/v1/models/proxied:predict", printed["Shell"])
+        for name, value in [("a", "1"), ("b", "1"), ("c", "")]:
+            page.locator(f"[name='input.{name}']").fill(value)
+        page.get_by_role("button", name="Send request").click()
+        expect(page.locator(".predictions tbody tr").first).to_contain_text("42.5")
+        printed = looks.snippets(page.locator("details[open]"))
+        self.assertEqual(list(printed), ["Shell", "Python client", "Python"])
+        for title, code in printed.items():
+            self.assertIn("42.5", looks.run_snippet(code, title == "Shell", STARLING_TOKEN=tokens["predictor"]), title)
+
+        page.get_by_role("link", name="proxied").click()
+        page.get_by_role("button", name="Roll back to v1").click()
+        page.locator(".ask").get_by_role("button", name="Roll back to v1").click()
+        expect(page.locator("main")).to_contain_text("input 'c' is gone")
+        page.get_by_role("link", name="Continue").click()
+        expect(page.locator("main")).to_contain_text("v1 has served all requests since")
+        page.goto(f"http://127.0.0.1:{port}/ml/ui/query?sql={quote('SELECT 42 AS answer')}")
+        with page.expect_download() as download:
+            page.get_by_role("link", name="CSV").click()
+        self.assertEqual(Path(download.value.path()).read_text(), "answer\n42\n")
+
+        # `starling ui` names the node in this header, so its code must not get the address of the browser.
+        page.set_extra_http_headers({"x-starling-node-address": nodes[0].rest})
+        page.goto(f"http://127.0.0.1:{port}/ml/ui/models/proxied")
+        self.assertIn(f"curl http://{nodes[0].rest}/v1/", looks.snippets(page)["Shell"])
 
     def test_without_a_leader_every_page_says_so_and_shows_what_this_node_knows(self):
         for other in nodes[1:]:
