@@ -191,8 +191,10 @@ pub(super) fn refused<B>(request: &http::Request<B>, refusal: AuthError) -> Resp
     // A sign-in proxy sends the same JWT again, so its user needs the reason instead of the sign-in page.
     let is_refused_jwt = matches!(refusal, AuthError::JwtRefused(_) | AuthError::UnknownKey);
     if refusal.is_unknown() && !is_refused_jwt || may_be_proxied {
-        // A redirect cannot repeat a form submission, so in that case there is no address to return to.
-        let back = if request.method().is_safe() { encoded(&view.here) } else { String::new() };
+        // A redirect cannot repeat a form submission, so in that case the user returns to the page with the form.
+        let form_page = view.page_of_action().unwrap_or_default();
+        let back = if request.method().is_safe() { &*view.here } else { form_page.trim_start_matches("../") };
+        let back = encoded(back);
         let sign_in_url = format!("{}?back={back}", view.link(&["sign-in"]));
         return with_security_headers(Redirect::to(&sign_in_url).into_response());
     }
@@ -227,7 +229,7 @@ mod tests {
         for (method, address, refusal, expected) in [
             ("GET", "/ui/models/eta?a=1", AuthError::Nobody, "../sign-in?back=models%2Feta%3Fa%3D1"),
             ("GET", "/ui/", AuthError::OtherSite, "./sign-in?back="),
-            ("POST", "/ui/nodes/1001/drain", AuthError::Nobody, "../../sign-in?back="),
+            ("POST", "/ui/nodes/1001/drain", AuthError::Nobody, "../../sign-in?back=nodes%2F1001"),
         ] {
             let answer = refused(&request(method, address), refusal);
             assert_eq!(answer.status(), StatusCode::SEE_OTHER);

@@ -1,5 +1,7 @@
 """The pages below /ui on bad days: long names, many versions, open tabs, a leader that dies, and clocks that are wrong."""
 
+import base64
+import hashlib
 import json
 import os
 import re
@@ -17,6 +19,7 @@ from playwright.sync_api import expect
 
 import looks
 import onnx_file
+from identity_provider import IdentityProvider
 from node import BINARY, MODELS, ROOT, Node, eventually, listed
 
 HOUR_SECONDS, MINUTE_SECONDS = 3_600, 60
@@ -344,6 +347,89 @@ class DyingLeadersAndWrongClocks(unittest.TestCase):
             late.run("alert", "silence", "busy", "--for", "1h", "--only", "model eta")
         alert = self.leader.ask("GET", "/ui/alerts/busy")[2].decode()
         self.assertEqual(alert.count("No notifications of busy"), 2)
+
+
+class ExpiringSessions(unittest.TestCase):
+    """A node with a certificate of the user's, which asks everybody for a token."""
+
+    @classmethod
+    def setUpClass(cls):
+        folder = Path(cls.enterClassContext(tempfile.TemporaryDirectory(prefix="starling-sessions-")))
+        library, cls.clock = folder / "clock_shift.so", folder / "clock"
+        subprocess.run(["cc", "-shared", "-fPIC", "-O2", "-o", library, ROOT / "chaos/tests/native/clock_shift.c"], check=True)
+        cls.clock.write_bytes(struct.pack("=q", 0))
+        openssl = lambda words, given=None: subprocess.run(["openssl", *words.split()], input=given, cwd=folder, check=True, capture_output=True).stdout
+        openssl("req -x509 -newkey rsa:2048 -nodes -days 30 -subj /CN=localhost -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE -keyout tls.key -out tls.crt")
+        # Chromium trusts this one key, and checks all other certificates as usual.
+        key = base64.b64encode(hashlib.sha256(openssl("pkey -in tls.key -pubout -outform der")).digest()).decode()
+        cls.browser = browser.browser_type.launch(executable_path=looks.CHROMIUM, args=looks.arguments(f"--ignore-certificate-errors-spki-list={key}"))
+        cls.addClassCleanup(cls.browser.close)
+
+        cls.provider = IdentityProvider()
+        cls.addClassCleanup(cls.provider.stop)
+        subprocess.run([BINARY, "secret", "new", folder / "secret"], check=True, capture_output=True)
+        flags = ["--trust-loopback=false", "--tls-cert", folder / "tls.crt", "--tls-key", folder / "tls.key", "--job-places", folder]
+        with mock.patch.dict(os.environ, LD_PRELOAD=str(library), CLOCK_SHIFT_FILE=str(cls.clock), STARLING_SECRET_FILE=str(folder / "secret")):
+            cls.node = Node(*flags, *cls.provider.flags, "--jwt-roles", "ops=admin")
+        cls.addClassCleanup(cls.node.stop)
+        cls.node.server = f"https://{cls.node.grpc}"
+        admin = cls.provider.token("ops", seconds=48 * HOUR_SECONDS)
+        cls.enterClassContext(mock.patch.dict(os.environ, STARLING_TOKEN=admin, STARLING_CA=str(folder / "tls.crt")))
+        eventually("resources can be declared", lambda: can_declare(cls.node))
+        cls.token = cls.node.run("token", "create", "ann", "--role", "deployer").strip()
+        for label in ("v1", "v2"):
+            cls.node.serve("eta", label, MODELS / f"digits-{label}.onnx")
+        cls.url = f"https://{cls.node.rest}/ui/"
+
+    def set_clock(self, seconds):
+        with open(self.clock, "r+b") as clock:
+            clock.write(struct.pack("=q", seconds))
+
+    def setUp(self):
+        self.addCleanup(self.set_clock, 0)
+        self.page = self.browser.new_page()
+        self.addCleanup(self.page.close)
+
+    def sign_in(self, token):
+        self.page.get_by_label("Token").fill(token)
+        self.page.get_by_role("button", name="Sign in").click()
+        expect(self.page.locator(".who")).to_be_visible()
+
+    def test_an_open_page_goes_to_sign_in_after_twelve_hours_and_back(self):
+        self.page.goto(f"{self.url}models?filter=et")
+        self.sign_in(self.token)
+        self.set_clock(12 * HOUR_SECONDS - 10 * MINUTE_SECONDS)
+        self.page.reload()
+        expect(self.page.locator(".who")).to_contain_text("ann")
+        self.set_clock(12 * HOUR_SECONDS + MINUTE_SECONDS)
+        expect(self.page.get_by_label("Token")).to_be_visible()
+        self.sign_in(self.token)
+        self.assertEqual(self.page.url, f"{self.url}models?filter=et")
+
+    def test_a_dialog_of_an_expired_session_changes_nothing(self):
+        self.page.goto(f"{self.url}models/eta")
+        self.sign_in(self.token)
+        before = self.node.run("route", "show", "eta", "-o", "json")
+        self.page.get_by_role("button", name="Roll back to v1").click()
+        self.set_clock(12 * HOUR_SECONDS + MINUTE_SECONDS)
+        self.page.locator(".ask").get_by_role("button", name="Roll back to v1").click()
+        self.sign_in(self.token)
+        self.assertEqual(self.page.url, f"{self.url}models/eta")
+        self.assertEqual(self.node.run("route", "show", "eta", "-o", "json"), before)
+
+    def test_a_session_from_a_jwt_ends_with_it(self):
+        self.page.goto(self.url)
+        self.sign_in(self.provider.token("ops", seconds=HOUR_SECONDS))
+        self.set_clock(HOUR_SECONDS + 10 * MINUTE_SECONDS)
+        expect(self.page.get_by_label("Token")).to_be_visible()
+
+    def test_signing_in_and_out_works_over_tls(self):
+        self.page.goto(self.url)
+        self.sign_in(self.token)
+        self.assertEqual([(it["name"], it["secure"]) for it in self.page.context.cookies()], [("__Host-starling", True)])
+        self.page.get_by_role("button", name="Sign out").click()
+        expect(self.page.get_by_label("Token")).to_be_visible()
+        self.assertEqual(self.page.context.cookies(), [])
 
 
 if __name__ == "__main__":
