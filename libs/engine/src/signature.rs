@@ -51,6 +51,8 @@ pub struct Inspection {
     pub contract: Option<String>,
     /// See [`starling_domain::Version::json_outputs`].
     pub json_outputs: Vec<String>,
+    /// The order that `--columns` states for a model with separate inputs.
+    pub stated_order: Vec<String>,
     pub input_forms: InputForms,
     /// The classes of the outputs, and also the width of each matrix that names no classes.
     pub classes: Vec<OutputClasses>,
@@ -92,8 +94,8 @@ pub(crate) fn read(
         return Ok((inspect_declared(runtime, path, settings, &mut session)?, session));
     }
 
-    let ColumnNaming { matrix, notice: unused_names } = match runtime.registered() {
-        Some(registered) => ColumnNaming { matrix: registered.matrix.clone(), notice: None },
+    let ColumnNaming { matrix, notice: unused_names, order: stated_order } = match runtime.registered() {
+        Some(registered) => ColumnNaming { matrix: registered.matrix.clone(), ..ColumnNaming::default() },
         None => naming::option(path)
             .and_then(|option| naming::find(session.declared(), option, &session.feature_names()))?,
     };
@@ -172,6 +174,7 @@ pub(crate) fn read(
             is_detector: session.is_detector(),
             contract: None,
             json_outputs: session.json_outputs(),
+            stated_order,
             input_forms: InputForms { times: session.input_rules().zones, takes_sent: false },
             classes: classes_of(runtime, &session, path)?,
         },
@@ -204,6 +207,7 @@ fn inspect_declared(
         is_detector: false,
         contract: session.contract().map(str::to_owned),
         json_outputs: Vec::new(),
+        stated_order: Vec::new(),
         input_forms: InputForms::default(),
         classes: classes_of(runtime, session, path)?,
     })

@@ -2,19 +2,23 @@
 
 import html
 import json
+import os
 import re
 import subprocess
 import sys
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
+import joblib
 import numpy as np
 import pandas as pd
+import pytest
 import xgboost
 from onnx_file import identity, message, text
 from skl2onnx import to_onnx
-from sklearn import ensemble, linear_model, pipeline, preprocessing
+from sklearn import compose, ensemble, linear_model, pipeline, preprocessing
 
 from node import BINARY, HANG_SECONDS, Node, eventually
 
@@ -31,7 +35,8 @@ def setUpModule():
     temporary = tempfile.TemporaryDirectory(prefix="starling-interop-")
     unittest.addModuleCleanup(temporary.cleanup)
     folder = Path(temporary.name)
-    node = Node("--record-interval", "1h", "--job-places", folder)
+    with mock.patch.dict(os.environ, STARLING_PYTHON=sys.executable, STARLING_PYTHON_ENV="PYTHONPATH"):
+        node = Node("--record-interval", "1h", "--job-places", folder)
     unittest.addModuleCleanup(node.stop)
 
 
@@ -242,7 +247,7 @@ class NamedColumns(unittest.TestCase):
             (plain, "age,income", "there are 2 names, but input 'x' has 3 columns"),
             (plain, "age,age,tenure", "'age' is named twice"),
             (described, "age,tenure,income", "column 2 is 'tenure', but the model calls it 'income'"),
-            (saved("flat.onnx", identity([("x", "y", "FP32", [-1])])), "age", "this model takes 'x' [-1]"),
+            (saved("flat.onnx", identity([("x", "y", "FP32", [-1])])), "age", "'age' is no input of the model"),
         ]:
             code, said = command("model", "push", "refused", file, "--columns", names)
             self.assertNotEqual(code, 0, said)
@@ -259,6 +264,101 @@ class NamedColumns(unittest.TestCase):
             scores = pd.read_csv(scores)
             np.testing.assert_allclose(scores["variable"], estimator.predict(rows), atol=1e-5)
             self.assertEqual(scores["factor_1"].mode()[0], "income")
+
+
+class SeparateInputs(unittest.TestCase):
+    """`--columns` states the order of a row without names."""
+
+    def post(self, model, body):
+        is_csv = isinstance(body, str)
+        headers = {"Content-Type": "text/csv", "Accept": "application/json"} if is_csv else {}
+        status, _, answer = node.ask(
+            "POST", f"/v1/models/{model}:predict", body if is_csv else json.dumps(body), headers
+        )
+        return status, json.loads(answer)
+
+    def echo(self, *names):
+        return saved(f"{'-'.join(names)}.onnx", identity([(name, name.upper(), "INT64", [-1]) for name in names]))
+
+    def test_a_row_is_refused_until_its_order_is_stated(self):
+        node.serve("ordered", "v1", self.echo("a", "b"))
+        for body in ([[1, 2]], "1,2\n"):
+            status, answer = self.post("ordered", body)
+            self.assertEqual(status, 400)
+            self.assertIn("`--columns 'a,b'`", answer["error"])
+        node.run("model", "push", "ordered", self.echo("a", "b"), "--label", "v2", "--columns", "b,a")
+        node.wait_until_ready("ordered", "v2")
+        self.assertEqual(self.post("ordered", [[1, 2]])[0], 400, "a version without traffic states no order")
+        node.run("route", "set", "ordered", "v2=100")
+        node.apply("Model", "ordered", {"envelope": {"request": "rows"}})
+
+        row = {"A": 2, "B": 1}
+        for body, expected in [
+            ([1, 2], row),
+            ([[1, 2]], [row]),
+            ({"instances": [[1, 2]]}, {"predictions": [row]}),
+            ({"inputs": [[1, 2]]}, {"outputs": {"A": [2], "B": [1]}}),
+            ({"dataframe_split": {"columns": [0, 1], "data": [[1, 2]]}}, {"predictions": [row]}),
+            ({"rows": [[1, 2]]}, [row]),
+            ({"a": 2, "b": 1}, row),
+            ("1,2\n", {"predictions": [row]}),
+        ]:
+            self.assertEqual(self.post("ordered", body), (200, expected))
+        for body in ([[1, 2], [1, 2, 3]], "1,2\n1,2,3\n"):
+            self.assertEqual(self.post("ordered", body), (400, {"error": "row 2: expected 2 values, got 3"}))
+        self.assertEqual(self.post("ordered", "1\n"), (400, {"error": "row 1: expected 2 values, got 1"}))
+
+    def test_later_versions_keep_what_a_position_means(self):
+        node.serve("inherited", "v1", self.echo("a", "b", "c"), "--columns", "c,a,b")
+        pushed = command("model", "push", "inherited", self.echo("b", "c", "a"), "--columns", "a,b,c")
+        self.assertIn("keep the order of the live version, c,a,b", pushed[1])
+        node.wait_until_ready("inherited", "v2")
+        self.assertEqual(predict("inherited/versions/v2", [3, 1, 2]), {"A": 1, "B": 2, "C": 3})
+        node.serve("inherited", "v3", self.echo("b", "a"))
+        for label in ("v1", "v2"):
+            node.run("model", "delete", "inherited", "--version", label)
+        self.assertEqual(predict("inherited", [3, 1, 2]), {"A": 1, "B": 2}, "the dropped column is ignored")
+
+    @pytest.mark.long
+    def test_a_release_whose_sample_has_another_order_keeps_the_order_of_a_pipeline(self):
+        table = pd.DataFrame({"sex": ["M", "F", "I"] * 20, "length": TABLE.age, "weight": TABLE.income})
+        target = table.length + 10 * table.weight + (table.sex == "F")
+        rows = table.head(3)
+
+        def trained(name, columns):
+            encoder = compose.make_column_transformer((preprocessing.OneHotEncoder(), ["sex"]), remainder="passthrough")
+            model = pipeline.make_pipeline(encoder, linear_model.LinearRegression()).fit(table[columns], target)
+            joblib.dump(model, folder / f"{name}.joblib")
+            table[columns].to_csv(folder / f"{name}.csv", index=False)
+            return folder / f"{name}.joblib", "--sample", folder / f"{name}.csv"
+
+        def assert_predictions():
+            for body in ({"instances": rows.to_numpy().tolist()}, rows.to_csv(index=False, header=False)):
+                status, answer = self.post("abalone", body)
+                self.assertEqual(status, 200, answer)
+                np.testing.assert_allclose(np.ravel(answer["predictions"]), target.head(3), atol=1e-6)
+
+        node.apply("Template", "at-once", {"strategy": {"blueGreen": {"keepBlueWarm": "0s"}}, "gates": []})
+
+        def release(label, *arguments):
+            code, printed = command("release", "abalone", *arguments, "--label", label, "--template", "at-once")
+            self.assertEqual(code, 0, printed)
+
+            def is_switched():
+                headers = node.post("/v1/models/abalone:predict", rows.to_dict("records"))[1]
+                return headers["x-starling-version"] == label
+
+            eventually("the traffic has moved", is_switched)
+            node.run("rollout", "watch", f"abalone-{label}")
+            return printed
+
+        first = trained("first", ["length", "sex", "weight"])
+        node.serve("abalone", "v1", *first)
+        self.assertIn("--columns", self.post("abalone", [["M", 1, 2]])[1]["error"], "a sample states no order")
+        release("v2", *first, "--columns", "sex,length,weight")
+        assert_predictions()
+        self.assertIn("the order of the inputs", release("v3", *trained("second", ["weight", "length", "sex"])))
+        assert_predictions()
 
 
 class Examples(unittest.TestCase):

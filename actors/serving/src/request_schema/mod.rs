@@ -120,6 +120,8 @@ pub struct RequestSchema {
     contracts: BTreeMap<Ordinal, Arc<Contract>>,
     /// A local version that replaces a remote service and may get requests.
     successor: Option<Ordinal>,
+    /// The orders in which callers send separate inputs without names, the main version's first.
+    column_orders: Vec<Vec<String>>,
     /// One for each version with a contract.
     adapters: BTreeMap<Ordinal, Adapter>,
     by_name: HashMap<String, usize>,
@@ -244,6 +246,16 @@ impl RequestSchema {
             }
         }
 
+        // A version that has never had requests adds no order, so that a push does not change what a position means.
+        for (role, version) in versions.iter().filter(|(_, version)| version.signature.matrix.is_none()) {
+            let has_callers =
+                *role > Role::Idle || version.standing.is_some() || with_traffic.contains(&version.ordinal);
+            let order = &version.column_order;
+            if has_callers && !order.is_empty() && !schema.column_orders.contains(order) {
+                schema.column_orders.push(order.clone());
+            }
+        }
+
         schema.rejected_names = rejected_names(versions, with_traffic, &schema.matrices);
         if schema.versions_differ {
             schema.number_types = fitting::number_types(versions.iter().map(|(_, version)| *version));
@@ -317,6 +329,22 @@ impl RequestSchema {
     pub fn matrices_for(&self, version: &Version) -> impl Iterator<Item = &NamedMatrix> {
         let applies = |(index, _): &(usize, _)| !self.rejected_names.contains(&(version.ordinal, *index));
         self.matrices.iter().enumerate().filter(applies).map(|(_, matrix)| matrix)
+    }
+
+    /// The separate inputs that the values of a row without names are for. If no order has the row's width, it is the
+    /// first one. `None` if no order is known, or if the row is the value of one input, such as a matrix.
+    pub fn column_order(&self, width: usize) -> Option<&[String]> {
+        let first = self.column_orders.first()?;
+        let only_input = self.main.matrix.as_ref().map(|matrix| &matrix.name).or(self.main.unnamed.as_ref());
+        let fitting_input = only_input.filter(|name| {
+            let own_width = self.input_type(name).map(|(_, shape)| shape.get(1).copied().unwrap_or(1));
+            own_width == Some(-1) || own_width == Some(width as i64)
+        });
+        let fits = |order: &&Vec<String>| {
+            order.len() == width && fitting_input.is_none_or(|name| order.contains(name))
+        };
+        let fallback = (only_input.is_none() && self.matrices.is_empty()).then_some(first);
+        self.column_orders.iter().find(fits).or(fallback).map(Vec::as_slice)
     }
 
     /// The inputs of a version. Its matrix is listed as columns if this version or another one names them.

@@ -52,7 +52,7 @@ impl NamedMatrix {
 }
 
 impl Version {
-    /// The columns of the version's matrix in the order in which callers send them. Empty if they have no names.
+    /// The fields of a row without names, in the order in which callers send them. Empty if they are not known.
     pub fn sent_columns(&self) -> &[String] {
         match &self.signature.matrix {
             Some(matrix) if self.column_order.is_empty() => &matrix.columns,
@@ -70,9 +70,18 @@ impl Version {
         })
     }
 
-    /// The [`Self::column_order`] of a new version that is to serve the callers of this one.
-    pub fn column_order_for(&self, successor: &Signature) -> Vec<String> {
+    /// The [`Self::column_order`] of a new version that is to serve the callers of this one. `stated` is the order
+    /// that `--columns` gives to its separate inputs. It applies only if it changes the width of a row.
+    pub fn column_order_for(&self, successor: &Signature, stated: Vec<String>) -> Vec<String> {
         let sent = self.sent_columns();
+        if successor.matrix.is_none() {
+            let is_inherited = if stated.is_empty() {
+                self.column_order.iter().any(|name| successor.lists(name))
+            } else {
+                stated.len() == sent.len()
+            };
+            return if is_inherited { sent.to_vec() } else { stated };
+        }
         let differs = |own: &NamedMatrix| own.columns.len() == sent.len() && own.columns != sent;
         if successor.matrix.as_ref().is_some_and(differs) { sent.to_vec() } else { Vec::new() }
     }

@@ -19,6 +19,8 @@ pub(crate) struct ColumnNaming {
     pub matrix: Option<NamedMatrix>,
     /// Explains why the names in the model's file are not used.
     pub notice: Option<String>,
+    /// The order of the values in a row without names, if the option states it for a model with separate inputs.
+    pub order: Vec<String>,
 }
 
 /// Reads the option `columns` from the model's folder. Blocking.
@@ -49,6 +51,7 @@ pub(crate) fn find(
         Ok::<_, String>(NamedMatrix { input: input.clone(), columns: columns.to_vec(), is_renamed })
     };
     let refused = |reason: String| format!("columns (--columns): {reason}");
+    let features = matrix_of_features(declared, names_in_file);
     match (&required[..], option) {
         // The option names the columns of the only matrix.
         ([input], Some(columns)) if input.shape.len() == 2 => {
@@ -57,34 +60,50 @@ pub(crate) fn find(
             if file_has_usable_names {
                 require_same(&columns, names_in_file).map_err(refused)?;
             }
-            Ok(ColumnNaming { matrix: Some(matrix), notice: None })
+            Ok(ColumnNaming { matrix: Some(matrix), ..ColumnNaming::default() })
         }
         (_, None) if names_in_file.is_empty() => Ok(ColumnNaming::default()),
         // Without the option, the file's names are used if they fit the matrix.
         ([input], None) if input.shape.len() == 2 => {
             Ok(match named(input, names_in_file, /* is_renamed */ false) {
-                Ok(matrix) => ColumnNaming { matrix: Some(matrix), notice: None },
+                Ok(matrix) => ColumnNaming { matrix: Some(matrix), ..ColumnNaming::default() },
                 Err(reason) => ColumnNaming {
-                    matrix: None,
                     notice: Some(format!("the file's feature names are not used: {reason}")),
+                    ..ColumnNaming::default()
                 },
             })
         }
-        // The option is set, but there is no single matrix to name.
-        (_, Some(_)) if names_in_file.is_empty() => {
-            let inputs = required.iter().take(4).map(|spec| format!("'{}' {:?}", spec.name, spec.shape));
-            let more = if required.len() > 4 { " and more" } else { "" };
-            Err(refused(format!(
-                "this option is for a model with one input of shape [rows, columns], and this model takes {}{more}",
-                inputs.collect::<Vec<_>>().join(", ")
-            )))
+        (_, None) => Ok(ColumnNaming { matrix: features, ..ColumnNaming::default() }),
+        // Numeric features already have the order of the file, which the option may only repeat.
+        (_, Some(columns)) if features.is_some() => {
+            require_same(&columns, names_in_file).map_err(refused)?;
+            Ok(ColumnNaming { matrix: features, ..ColumnNaming::default() })
         }
-        // The file has names and the model takes no single matrix, so the option may only repeat those names.
-        (_, option) => {
-            option.map_or(Ok(()), |columns| require_same(&columns, names_in_file)).map_err(refused)?;
-            Ok(ColumnNaming { matrix: matrix_of_features(declared, names_in_file), notice: None })
-        }
+        // The option orders separate inputs.
+        (_, Some(columns)) => match order_problem(declared, &columns) {
+            None => Ok(ColumnNaming { order: columns, ..ColumnNaming::default() }),
+            // Repeating the file's names is always allowed, also if some of them are lists.
+            Some(_) if columns == names_in_file => Ok(ColumnNaming::default()),
+            Some(reason) => Err(refused(reason)),
+        },
     }
+}
+
+/// The reason why the values of a row cannot be these inputs, if there is one.
+fn order_problem(declared: &Signature, columns: &[String]) -> Option<String> {
+    let inputs = declared.input_finder();
+    let mut seen = HashSet::new();
+    for name in columns {
+        let problem = match inputs.get(name).map(|spec| &spec.shape[..]) {
+            None => "is no input of the model; list its inputs, or leave the option out",
+            Some(_) if !seen.insert(name) => "is named twice",
+            Some([-1 | 1] | [-1 | 1, 1]) => continue,
+            Some(_) => "has several values in each row, so it cannot be a column",
+        };
+        return Some(format!("'{name}' {problem}"));
+    }
+    let missing = declared.inputs.iter().find(|spec| !spec.optional && !seen.contains(&spec.name))?;
+    Some(format!("the required input '{}' is missing; list all of them", missing.name))
 }
 
 /// For a model with one numeric input per feature, returns the matrix that requests may send instead of these inputs.

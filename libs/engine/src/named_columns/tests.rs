@@ -84,6 +84,29 @@ fn invalid_columns_are_refused_by_name() {
 }
 
 #[test]
+fn the_option_orders_separate_inputs() {
+    let input = |name: &str, shape: &[i64], optional| TensorSpec {
+        name: name.to_owned(),
+        data_type: DataType::Bytes,
+        shape: shape.to_vec(),
+        optional,
+    };
+    let inputs = vec![input("a", &[-1], false), input("b", &[-1, 1], false), input("c", &[-1, 2], true)];
+    let separate = Signature { inputs, ..unnamed(DataType::Fp32, 2) };
+    assert_eq!(find(&separate, Some(names("b,a")), &names("a,b")).unwrap().order, names("b,a"));
+    assert!(find(&separate, None, &names("a,b")).unwrap().order.is_empty());
+    for (option, expected) in [
+        ("a", "the required input 'b' is missing"),
+        ("a,b,a", "'a' is named twice"),
+        ("a,b,d", "'d' is no input of the model"),
+        ("a,b,c", "'c' has several values in each row"),
+    ] {
+        let refusal = find(&separate, Some(names(option)), &[]).unwrap_err();
+        assert!(refusal.contains(expected), "{refusal}");
+    }
+}
+
+#[test]
 fn an_invalid_option_is_refused_and_invalid_names_in_a_file_are_ignored() {
     let plain = unnamed(DataType::Fp32, 2);
     for (option, expected) in [

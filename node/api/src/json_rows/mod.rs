@@ -221,10 +221,16 @@ fn read_json<'j>(
                 table.add_vector(input, body)?;
                 AnswerForm::Row
             }
-            None => {
-                table.add_rows(body)?;
-                AnswerForm::Rows
-            }
+            None => match order_of_flat_list(body, schema) {
+                Some(order) => {
+                    table.add_ordered_rows(order, std::iter::once(body))?;
+                    AnswerForm::Row
+                }
+                None => {
+                    table.add_rows(body)?;
+                    AnswerForm::Rows
+                }
+            },
         },
         (JsonKind::Object, _) => {
             // Limits memory. A larger object has an unknown or repeated key within this many entries, so it still
@@ -294,6 +300,15 @@ fn vector_input<'s>(list: Json<'_>, schema: &'s RequestSchema) -> Option<&'s str
         schema.contract(schema.ordinal).is_some_and(|contract| contract.form == RequestForm::Vector);
     matches!(schema.input_type(name)?.1, [_, width] if *width > 1 || service_takes_vector)
         .then_some(name.as_str())
+}
+
+/// A flat list such as `["M", 0.4]` is also one row if the model has several inputs in a known order.
+fn order_of_flat_list<'s>(list: Json<'_>, schema: &'s RequestSchema) -> Option<&'s [String]> {
+    // With only one required input, each value is a row.
+    if schema.main.unnamed.is_some() || !is_single_value(list.elements().next()?) {
+        return None;
+    }
+    schema.column_order(list.elements().count())
 }
 
 fn is_single_value(value: Json<'_>) -> bool {
@@ -373,7 +388,7 @@ fn has_frames<'j>(table: &JsonTable<'_, 'j>, list: Json<'j>) -> bool {
 
 fn add_rows_or_columns<'j>(table: &mut JsonTable<'_, 'j>, value: Json<'j>) -> Result<(), String> {
     match value.elements().next() {
-        Some(first) if table.is_record(first) => table.add_rows(value),
+        Some(first) if table.is_record(first) || table.order_of(first).is_some() => table.add_rows(value),
         _ => table.add_columns(value),
     }
 }

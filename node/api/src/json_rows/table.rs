@@ -65,12 +65,15 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         }
     }
 
-    /// Adds a list of rows. Either all are objects with fields, or all are values for the only input.
+    /// Adds a list of rows. All are objects with fields, lists in a known order, or values for the only input.
     pub(super) fn add_rows(&mut self, rows: Json<'j>) -> Result<(), String> {
         let Some(records) = Records::new(rows) else {
             let cause = if self.schema.ranking.is_some() { ", so the request has no candidates" } else { "" };
             return Err(format!("the list has no rows{cause}"));
         };
+        if let Some(order) = self.order_of(records.first) {
+            return Ok(self.add_ordered_rows(order, rows.elements())?);
+        }
         if !self.is_record(records.first) {
             let index = self.only_field(records.first)?;
             return rows
@@ -78,6 +81,44 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 .try_for_each(|row| self.add_value(index, row).and_then(|()| self.end_row()));
         }
         Ok(self.add_records(records)?)
+    }
+
+    /// The fields of the row, if it is a list of values for separate inputs whose order is known.
+    pub(super) fn order_of(&self, row: Json<'_>) -> Option<&'s [String]> {
+        if row.kind() == JsonKind::List { self.schema.column_order(row.elements().count()) } else { None }
+    }
+
+    /// Adds rows that are lists with one value for each name in `order`.
+    pub(super) fn add_ordered_rows(
+        &mut self,
+        order: &[String],
+        rows: impl Iterator<Item = Json<'j>>,
+    ) -> Result<(), RequestError> {
+        // Callers still send a column that a release has dropped.
+        let indexes = Vec::from_iter(order.iter().map(|name| self.find(name)));
+        for row in rows {
+            let width = row.elements().count();
+            if width != order.len() {
+                let expected =
+                    format!("{} values ({})", order.len(), listed(order.iter().map(String::as_str), ", "));
+                let got = if row.kind() == JsonKind::List {
+                    width.to_string()
+                } else {
+                    row.kind().describe().to_owned()
+                };
+                return Err(format!("row {}: expected {expected}, got {got}", self.rows + 1).into());
+            }
+            self.add_list(&indexes, row)?;
+        }
+        Ok(())
+    }
+
+    /// Adds a row that has one value for each of `indexes`. A value without an index is left out.
+    pub(super) fn add_list(&mut self, indexes: &[Option<usize>], row: Json<'j>) -> Result<(), RequestError> {
+        for (index, value) in indexes.iter().zip(row.elements()) {
+            index.map_or(Ok(()), |index| self.add_value(index, value))?;
+        }
+        Ok(self.end_row()?)
     }
 
     /// Adds rows that are objects with fields.
@@ -531,7 +572,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     /// Returns the index in `fields` for a name from the request, which may be spelled differently.
-    fn find(&self, name: &str) -> Option<usize> {
+    pub(super) fn find(&self, name: &str) -> Option<usize> {
         let RequestSchema { fields, matrices, .. } = self.schema;
         let matrix_index =
             || Some(fields.len() + matrices.iter().position(|matrix| matrix.input.name == name)?);
@@ -559,12 +600,30 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             .or(first_matrix)
             .or_else(|| only((0..fields.len()).filter(|index| fields[*index].is_input())))
             .ok_or_else(|| {
+                let advice = if is_list { self.order_advice() } else { String::new() };
                 format!(
-                    "row 1: expected an object with the model's fields ({}), got {}",
+                    "row 1: expected an object with the model's fields ({}), got {}{advice}",
                     self.names(),
                     value.kind().describe()
                 )
             })
+    }
+
+    /// Explains how to state the order of the inputs. Empty if that would not make a row without names valid.
+    pub(super) fn order_advice(&self) -> String {
+        let inputs = || self.schema.fields.iter().take(self.schema.main.field_count);
+        let is_column = |field: &&RequestField| matches!(field.shape[..], [-1 | 1] | [-1 | 1, 1]);
+        let has_only_columns =
+            inputs().all(|field| is_column(&field) || field.presence == Presence::Optional);
+        if !has_only_columns || self.dialect == Dialect::CommandLine || self.schema.has_lookups() {
+            return String::new();
+        }
+        let names = listed(inputs().filter(is_column).map(|field| field.name.as_str()), ",");
+        let is_plain = names.chars().all(|letter| letter.is_alphanumeric() || "_-.,".contains(letter));
+        let names = if is_plain { names } else { format!("'{}'", names.replace('\'', r"'\''")) };
+        format!(
+            "; for rows without names, release the model with `--columns {names}`, in the order that callers use"
+        )
     }
 
     fn no_such_field(&self, name: &str) -> String {
@@ -588,12 +647,16 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     fn names(&self) -> String {
         let requested = self.schema.fields.iter().filter(|field| field.is_in_examples());
-        let mut names: Vec<&str> = requested.map(|field| field.name.as_str()).take(LISTED_MAX + 1).collect();
-        if let Some(beyond) = names.get_mut(LISTED_MAX) {
-            *beyond = "…";
-        }
-        if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+        listed(requested.map(|field| field.name.as_str()), ", ")
     }
+}
+
+fn listed<'n>(names: impl Iterator<Item = &'n str>, separator: &str) -> String {
+    let mut names: Vec<&str> = names.take(LISTED_MAX + 1).collect();
+    if let Some(beyond) = names.get_mut(LISTED_MAX) {
+        *beyond = "…";
+    }
+    if names.is_empty() { "none".to_owned() } else { names.join(separator) }
 }
 
 fn only(mut indexes: impl Iterator<Item = usize>) -> Option<usize> {

@@ -51,7 +51,7 @@ pub struct ModelOptions {
     /// setting `mlserver`; `starling model import-mlserver` sets both
     #[arg(long, value_name = "FILE")]
     mlserver_settings: Option<String>,
-    /// For a model that takes one matrix: names for its columns, in order, such as age,income,tenure
+    /// The fields of a row without names, in order: names for the columns of a matrix, or the model's inputs, such as age,income,tenure
     #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = column)]
     #[serde(skip)]
     pub(super) columns: Option<Vec<String>>,

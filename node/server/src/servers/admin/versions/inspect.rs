@@ -36,7 +36,7 @@ pub(crate) async fn inspect(
 ) -> Result<InspectVersionResponse, Status> {
     let (announced, mut upload) = push::receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
-    let Inspection { signature, classes, json_outputs, input_forms, is_remote, .. } =
+    let Inspection { signature, classes, json_outputs, stated_order, input_forms, is_remote, .. } =
         push::inspect_upload(&node, &caller, &announced, file.clone()).await?;
     let files = read_files(file).await?;
 
@@ -46,7 +46,7 @@ pub(crate) async fn inspect(
         feature_names: feature_names(&signature),
         classes: output_classes::to_wire(&output_classes::entries_to_store(&classes)),
         json_outputs,
-        column_order: announced.column_order(&state, &signature, is_remote),
+        column_order: announced.column_order(&state, &signature, stated_order, is_remote),
         next_label: state.models.next_label(&announced.model).to_string(),
         ..InspectVersionResponse::default()
     };
