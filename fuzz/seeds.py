@@ -27,7 +27,7 @@ INPUT_BYTES_MAX = 64 << 10
 # These follow `SIGNATURES` in src/requests.rs, and `SCHEMAS` and the readers in fuzz_targets/plain_json.rs.
 SIGNATURES = 8
 SCHEMAS = 12
-READERS = 7
+READERS = 9
 # For each data type, its size in bytes and its field of typed contents.
 DATA_TYPES = {
     "BOOL": (1, "bool"),
@@ -162,6 +162,7 @@ def plain_bodies() -> Iterator[bytes]:
     part = '--b\r\nContent-Disposition: form-data; name="{}"{}\r\n\r\n{}\r\n'
     fields = part.format("age", "", 4) + part.format("amount", "", 1.5) + part.format("plan", "; filename=a", "pro")
     bodies = [*written_lines("rows.jsonl"), f"{fields}--b--\r\n".encode()]
+    bodies += [b',age,amount,plan,id\r\n0,4,NA,"a ""b""\n",007\r\n', b"0,1\n1.5,\n", b'1\n\n""\n']
     choices = itertools.product(range(SCHEMAS), range(READERS))
     return (bytes(choice) + body for choice in choices for body in bodies)
 

@@ -1,4 +1,4 @@
-//! Plain JSON rows and forms are refused, or become tensors that fit their shapes. A list of flat objects gives
+//! Plain JSON rows, CSV and forms are refused, or become tensors that fit their shapes. A list of flat objects gives
 //! the rows and values that serde_json reads. The first byte chooses the schema, and the second the reader.
 
 #![no_main]
@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use serde_json::Value;
-use starling_api::json_rows::{Dialect, RowsRequest, read, read_for_service};
+use starling_api::json_rows::{CsvBody, Dialect, RowsRequest, read, read_for_service};
 use starling_api::rest::uploads::Upload;
 use starling_domain::models::DataType;
 use starling_engine::remote::{Envelope, RawBody};
@@ -48,12 +48,15 @@ fn check(input: &[u8]) -> Option<()> {
     let schema = &SCHEMAS[usize::from(*schema) % SCHEMAS.len()];
     let bytes = || Bytes::copy_from_slice(body);
     let upload = |upload: Upload<'_>| futures::executor::block_on(upload.read(bytes(), schema));
-    let reader = usize::from(*reader) % 7;
+    let reader = usize::from(*reader) % 9;
     let rows = match reader {
         0..4 => read(body, schema, DIALECTS[reader]),
         4 => read_for_service(&bytes(), RawBody::default(), schema, Dialect::Predict),
         5 => upload(Upload::Form("multipart/form-data; boundary=b")),
-        _ => upload(Upload::File),
+        6 => upload(Upload::File),
+        _ => {
+            CsvBody { bytes: body, has_header: None }.read(schema, DIALECTS[reader - 7]).map(|(rows, _)| rows)
+        }
     };
 
     let rows = rows.ok()?;

@@ -139,6 +139,24 @@ class Bodies(unittest.TestCase):
         self.node.apply("Model", "nested", {"passThrough": ["id"]})
         self.assertEqual(self.predict("nested", body | {"id": "c1"}), (200, {"score": 4.0, "id": "c1"}))
 
+    def test_a_service_gets_csv_as_it_is_and_its_shadow_gets_the_rows(self):
+        self.declare("lines", [{"a": 1.5, "b": 2.5}], [{"score": 4.0}], spec={"capture": {}})
+        (self.folder / "lines.onnx").write_bytes(sum_of("a", "b"))
+        self.shadow("lines", {"artifact": self.folder / "lines.onnx", "columns": ["b", "a"]})
+
+        def post(path, body):
+            return self.node.ask("POST", f"/v1/models/{path}:predict", body, {"Content-Type": "text/csv"})
+
+        for body in (b"a;b\n1,5;2,5\n", b"b,a\r\n2.5,1.5\r\n", b"2.5,1.5", b"5"):
+            status, _, text = post("lines", body)
+            self.assertEqual((status, json.loads(text)), (200, [{"score": 4.0}]))
+            self.assertEqual(self.service.calls[-1][1:], ("text/csv", body))
+        agreeing = "SELECT * FROM shadows WHERE model = 'lines' AND difference IS NULL AND outputs.score = 4"
+        eventually("a copy agrees", lambda: post("lines", b"2.5,1.5") and self.node.query(agreeing))
+        self.assertEqual(post("lines/versions/v1", b"2.5,1.5")[::2], (200, b"4.0\n"))
+        status, _, text = post("lines/versions/v1", b"a,b\n1\n")
+        self.assertEqual((status, json.loads(text)["error"]), (400, "row 1: expected 2 values, got 1"))
+
     def test_pass_through_fields_and_empty_requests_leave_the_calls_and_the_log_whole(self):
         spec = {"passThrough": ["id"], "capture": {}}
         self.declare("ids", {"user": {"age": 1.5}}, {"score": 0.5, "echo": {"id": "c0"}}, spec=spec)

@@ -1,6 +1,8 @@
 """Seeded schemas and rows, with gaps, extreme numbers and odd names, reach a model alike by every way in."""
 
 import base64
+import csv
+import io
 import json
 import os
 import random
@@ -141,6 +143,20 @@ class AllWays(unittest.TestCase):
                 self.assertEqual([row["got"] for row in replayed], [row["served"] for row in replayed])
                 self.assertEqual(sorted(row["got"] for row in replayed), sorted(expected * 8))
 
+    def test_a_csv_request_gives_the_model_the_same_rows(self):
+        for seed in SEEDS:
+            model, (types, rows) = f"csv{seed}", drawn(seed)
+            push(model, types)
+            body = io.StringIO()
+            csv.writer(body).writerows([types, *(row.values() for row in rows)])
+            # CSV cannot distinguish an empty string from a missing one.
+            expected = [[json.dumps([None if cell == "" else cell for cell in row.values()])] for row in rows]
+            eventually("it is served", lambda model=model: second.ask("GET", f"/v2/models/{model}/ready")[0] == 200)
+            for node in (first, second):
+                path = f"/v1/models/{model}:predict"
+                text = node.ask("POST", path, body.getvalue().encode(), {"Content-Type": "text/csv"})[2].decode()
+                self.assertEqual(list(csv.reader(io.StringIO(text))), [["got"], *expected])
+
     def ways(self, model, types, rows):
         columns = {name: [row[name] for row in rows] for name in types}
         tensors = [{"name": name, "datatype": types[name], "shape": [ROWS], "data": columns[name]} for name in types]
@@ -195,6 +211,13 @@ class Lookups(unittest.TestCase):
         rows = [{"id": 17, "age": 7, "plan": None}, {"id": 17, "plan": "", "fee": 9}, {"id": None, "age": 8}]
         self.assertEqual(self.got(rows), [[7, "pro", 2.5], [41, "", 9], [8, None, None]])
         self.assertEqual(self.got([{"age": None, "plan": None, "fee": None}]), [[None, None, None]])
+
+    def test_the_keys_may_be_csv(self):
+        headers = {"Content-Type": "text/csv", "Accept": "application/json"}
+        text = first.ask("POST", "/v1/models/looked-up:predict", "id,age\n17,\n18,7\n", headers)[2]
+        self.assertEqual(
+            [json.loads(row) for row in json.loads(text)["predictions"]], [[41, "pro", 2.5], [7, None, 1.5]]
+        )
 
     def test_a_timestamp_of_feast_is_a_time_for_the_model_and_in_the_log(self):
         (folder / "orders").mkdir()

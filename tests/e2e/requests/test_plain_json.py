@@ -1,16 +1,23 @@
-"""Rows as plain JSON, in every envelope, and the errors for rows that do not fit. See also test_kserve.py."""
+"""Rows as plain JSON, in every envelope, and as CSV, and the errors for rows that do not fit. See test_kserve.py too."""
 
 import base64
 import gzip
+import io
 import json
 import os
+import random
 import sys
 import tempfile
 import unittest
 from pathlib import Path
 from unittest import mock
 
+import joblib
+import numpy as np
 import onnx_file
+import pandas as pd
+import pytest
+from sklearn import compose, impute, linear_model, pipeline, preprocessing
 
 from node import Node, eventually
 
@@ -25,6 +32,19 @@ sample = pd.DataFrame({"rooms": [1, 3], "area": [30.5, 80.5]})
 def predict(rows):
     return {"rent": (100 * rows["rooms"].astype(float).fillna(2) + 10 * rows["area"]).to_numpy()}
 """
+VALIDATED = """
+from pydantic import BaseModel
+class Row(BaseModel, strict=True):
+    age: int
+    member: bool
+    zip: str
+    account: int | None = 5
+    fee: float | None = None
+    note: str | None = None
+sample = {"age": 1, "member": True, "zip": "a"}
+def predict_row(row: Row):
+    return {"got": repr(row)}
+"""
 
 
 def setUpModule():
@@ -35,6 +55,10 @@ def setUpModule():
     unittest.addModuleCleanup(node.stop)
     node.serve("people", "v1", onnx_file.identity(TENSORS))
     node.serve("matrix", "v1", onnx_file.identity([("x", "y", "FP32", [-1, 2])]), "--columns", "a,b")
+    node.serve("table", "v1", onnx_file.identity(TENSORS))
+    node.serve("unnamed", "v1", onnx_file.identity([("x", "y", "FP32", [-1, 2])]))
+    node.serve("number", "v1", onnx_file.identity([("x", "y", "FP64", [-1])]))
+    node.serve("words", "v1", onnx_file.identity([("text", "same", "BYTES", [-1])]))
 
 
 def post(path, body, headers=None):
@@ -42,6 +66,13 @@ def post(path, body, headers=None):
     body = body if isinstance(body, (str, bytes)) else json.dumps(body)
     status, headers, answer = node.ask("POST", f"/v1/models/{path}", body, headers)
     return status, headers, json.loads(answer)
+
+
+def post_csv(path, body, parameters=""):
+    """Returns the status and the decoded JSON answer."""
+    body = body.encode() if isinstance(body, str) else body
+    status, _, answer = post(path, body, {"Content-Type": f"text/csv{parameters}", "Accept": "application/json"})
+    return status, answer
 
 
 def apply(model, **spec):
@@ -100,6 +131,289 @@ class Formats(unittest.TestCase):
         self.assertEqual(post("fixed:predict", [{"x": [1, 2, 3]}] * 2)[0], 400)
 
 
+class CsvRequests(unittest.TestCase):
+    def assert_predictions(self, path, body, expected, parameters=""):
+        self.assertEqual(post_csv(path, body, parameters), (200, {"predictions": expected}), body)
+
+    def test_a_header_names_the_fields(self):
+        for body in (
+            'age,income,plan\n41,0.5,pro\n9007199254740993,,"a ""b"""\n',
+            '\ufeffPlan,"age",income\r\npro, 41 ,"0.5"\r\n"a ""b""",9007199254740993,NA',
+            ',age,income,plan\n7,41.0,+.5,pro\n8,9007199254740993,\\N,a "b"\n',
+        ):
+            for path in ("table:predict", "table/invocations"):
+                self.assert_predictions(path, body, ANSWERS)
+
+    def test_the_path_and_the_content_type_decide_about_the_first_line(self):
+        for model in ("matrix", "unnamed"):
+            self.assert_predictions(f"{model}:predict", "0,1\n3,4\n", [[0, 1], [3, 4]])
+            self.assert_predictions(f"{model}:predict", "0,1\n3,4\n", [[3, 4]], "; header=present")
+            self.assert_predictions(f"{model}/invocations", "0,1\n3,4\n", [[3, 4]])
+            self.assert_predictions(f"{model}/invocations", ",0,1\n9,3,4\n", [[3, 4]])
+            self.assert_predictions(f"{model}/invocations", "0,1\n", [[0, 1]], ';charset=utf-8; Header="Absent"')
+        self.assert_predictions("matrix:predict", "b,a\n3,4\n", [[4, 3]])
+        self.assert_predictions("words:predict", "text\n007\n", ["007"])
+        self.assert_predictions("words:predict", "text\n007\n", ["text", "007"], "; header=absent")
+        # The first line begins like a BMP image, and the second like JSON.
+        self.assert_predictions("words:predict", "BMW is a car\n[sic]\n", ["BMW is a car", "[sic]"])
+
+    def test_an_empty_line_of_one_column_is_a_missing_value(self):
+        self.assert_predictions("number:predict", '\n1\n\n""\r\n\r\n2\n\n', [None, 1, None, None, None, 2, None])
+
+    def test_json_that_is_labelled_as_csv_stays_json(self):
+        self.assertEqual(post("table:predict", ROWS, {"Content-Type": "text/csv"})[2], ANSWERS)
+
+    def test_errors_have_the_row_and_the_field_and_no_value(self):
+        header = "age,income,plan\n"
+        for path, body, expected in [
+            ("table:predict", f"{header}1,2,a\n1,{SECRET}\n", "row 2: expected 3 values, got 2"),
+            ("table:predict", f"{header}1,2,a\n\n1,2,a\n", "row 2: expected 3 values, got 1"),
+            ("table:predict", f"{header}1,{SECRET} EUR,a\n", "row 1, field 'income': expected a number"),
+            ("table:predict", f'{header}1,2,"{SECRET}\n1,2,a\n', "row 1: a quote is not closed"),
+            ("table:predict", f'{header}1,2,"a"{SECRET}\n', "row 1: a quote inside a quoted cell"),
+            ("table:predict", f"{header}1,2,a\r1,2,{SECRET}\r", "row 1: a line must end with LF or CRLF"),
+            ("table:predict", f"{header}1,2,{SECRET}".encode() + b"\xff", "is not UTF-8 at byte 27"),
+            ("table:predict", "age,income\n1,2\n", "row 1, field 'plan': is missing"),
+            ("table:predict", "age,incom,plan\n1,2,a\n", "did you mean 'income'?"),
+            ("table:predict", "age,Age,plan\n1,2,a\n", "field 'Age': is in the header twice"),
+            ("table:predict", header, "has only a header"),
+            ("table:predict", "", "the CSV body is empty"),
+            ("table/invocations", "", "the CSV body is empty"),
+            ("table:predict", f"1,2,{SECRET}\n", "needs a header with the fields age, income, plan"),
+            ("matrix/invocations", f"{SECRET},2\n3,4\n", "use :predict or send it as `text/csv; header=absent`"),
+            ("unnamed/invocations", "a,b\n3,4\n", "a push with --columns"),
+            ("unnamed:predict", "a,b\n3,4\n", "row 1, field 'x': expected a number"),
+            ("matrix:predict", f"1,2,{SECRET}\n", "row 1: expected 2 values, got 3"),
+            ("words:predict", f"Hello, {SECRET}\n", "row 1: expected 1 values, got 2"),
+        ]:
+            with self.subTest(body=body):
+                status, answer = post_csv(path, body)
+                self.assertEqual(status, 400, answer)
+                self.assertIn(expected, answer["error"])
+                self.assertNotIn(SECRET, answer["error"])
+                self.assertNotIn("multipart", answer["error"])
+
+    def test_the_limits_hold_for_compressed_empty_lines(self):
+        headers = {"Content-Type": "text/csv", "Content-Encoding": "gzip"}
+        self.assertEqual(post("number:predict", gzip.compress(b"\n" * (REQUEST_BYTES_MAX + 1)), headers)[0], 413)
+
+    def test_csv_and_json_are_counted_and_logged_alike(self):
+        (folder / "logged.onnx").write_bytes(onnx_file.identity(TENSORS))
+        for model in ("as-csv", "as-json"):
+            apply(model, versions={"v1": {"artifact": "logged.onnx"}}, capture={}, passThrough=["id"])
+        body = 'id,age,income,plan\n007,41,0.5,pro\n=1+1,9007199254740993,,"a ""b"""\n'
+        rows = [{"id": kept, **row} for kept, row in zip(("007", "=1+1"), ROWS, strict=True)]
+        self.assertEqual(post_csv("as-csv:predict", body), (200, post("as-json:predict", {"instances": rows})[2]))
+        self.assertEqual(post_csv("as-csv:predict", "age,income,plan\nold,1,a\n")[0], 400)
+        self.assertEqual(post("as-json:predict", {"age": "old", "income": 1, "plan": "a"})[0], 400)
+
+        def logged(model):
+            sql = f'SELECT inputs, outputs, kept FROM "{model}" WHERE inputs.age IS NOT NULL ORDER BY row'
+            return eventually("the rows are logged", lambda: query(sql))
+
+        def counts(model):
+            statistics = json.loads(node.ask("GET", f"/v2/models/{model}/stats")[2])["model_stats"][0]
+            outcomes = statistics["inference_stats"]
+            return statistics["inference_count"], outcomes["success"]["count"], outcomes["fail"]["count"]
+
+        self.assertEqual(logged("as-csv"), logged("as-json"))
+        self.assertEqual(counts("as-csv"), counts("as-json"))
+        for model in ("as-csv", "as-json"):
+            routes = lambda model=model: node.run("get", "routes", model).splitlines()[1].split()
+            eventually("the refusal counts as wrong input", lambda routes=routes: routes()[4:6] == ["0", "1"])
+
+    @pytest.mark.long
+    def test_a_model_that_validates_its_rows_gets_cells_in_the_types_of_its_inputs(self):
+        (folder / "validated").mkdir()
+        (folder / "validated/model.py").write_text(VALIDATED)
+        node.serve("validated", "v1", folder / "validated")
+        rows = [
+            {"age": 41, "member": True, "zip": "007", "account": None, "fee": None, "note": None},
+            {"age": 7, "member": False, "zip": "1.50", "account": 2**53 + 1, "fee": 1.5, "note": "a"},
+        ]
+        body = "age,member,zip,account,fee,note\n41.0,True,007,,,\n7,0,1.50,9007199254740993,1.5,a\n"
+        self.assertEqual(post_csv("validated:predict", body), post("validated:predict", {"instances": rows})[::2])
+        error = post_csv("validated:predict", f"age,member,zip\n{SECRET}x,1,a\n")[1]["error"]
+        self.assertEqual(error, "row 1, field 'age': expected an integer, got a string")
+
+    @pytest.mark.long
+    def test_frames_that_pandas_writes_get_the_predictions_of_the_library(self):
+        draw = random.Random(7)
+        plans = ["pro", 'say "x"', "two\nlines", "a,b", "007", "7", "größe", "=1+1"]
+
+        def frame(rows):
+            fees = [draw.choice([np.nan, draw.uniform(-1e3, 1e3), 1e-9]) for _ in range(rows)]
+            ages = [draw.randrange(90) for _ in range(rows)]
+            return pd.DataFrame({"plan": draw.choices(plans, k=rows), "fee": fees, "age": ages})
+
+        training = frame(200)
+        steps = [(preprocessing.OneHotEncoder(), ["plan"]), (impute.SimpleImputer(), ["fee", "age"])]
+        model = pipeline.make_pipeline(compose.make_column_transformer(*steps), linear_model.LinearRegression())
+        model.fit(training, [draw.random() for _ in range(200)])
+        joblib.dump(model, folder / "frames.joblib")
+        training.to_parquet(folder / "frames.parquet")
+        apply("frames", versions={"v1": {"artifact": "frames.joblib", "sample": "frames.parquet"}}, passThrough=["id"])
+
+        for number in range(20):
+            rows = frame(draw.randrange(1, 30))
+            sent = rows.assign(id=[draw.getrandbits(63) for _ in range(len(rows))]).sample(
+                frac=1, axis=1, random_state=number
+            )
+            body = sent.to_csv(
+                index=draw.random() < 0.5,
+                lineterminator=draw.choice(["\n", "\r\n"]),
+                quoting=draw.randrange(3),
+                na_rep=draw.choice(["", "NA"]),
+            )
+            path = draw.choice(["frames:predict", "frames/invocations"])
+            headers = {"Content-Type": "text/csv", "Accept": "text/csv"}
+            status, _, text = node.ask("POST", f"/v1/models/{path}", body.encode(), headers)
+            self.assertEqual(status, 200, text)
+            answer = pd.read_csv(io.BytesIO(text))
+            self.assertEqual(list(answer["id"]), list(sent["id"]))
+            np.testing.assert_allclose(answer["output"], model.predict(rows), atol=1e-9)
+
+        # As in `starling run`, a cell matches a category apart from its spaces.
+        spaced, exact = post_csv("frames:predict", "plan,fee,age\n pro ,1,2\npro,1,2\n")[1]["predictions"]
+        self.assertEqual(spaced, exact)
+
+
+class CsvResponses(unittest.TestCase):
+    def ask(self, path, body, accept=None):
+        """Sends a string as CSV, and anything else as JSON. Returns the status, the content type and the text."""
+        headers = {"Content-Type": "text/csv"} if isinstance(body, str) else {}
+        body = body if isinstance(body, str) else json.dumps(body)
+        status, headers, text = node.ask(
+            "POST", f"/v1/models/{path}", body.encode(), headers | ({"Accept": accept} if accept else {})
+        )
+        self.assertNotIn("content-disposition", headers)
+        return status, headers["content-type"].partition(";")[0], text.decode()
+
+    def test_the_path_and_accept_choose_the_format(self):
+        as_csv, as_json = "text/csv", "application/json"
+        for path, body, accept, expected in [
+            ("number:predict", "1", None, as_csv),
+            ("number:predict", "1", "*/*", as_csv),
+            ("number:predict", "1", "text/html, */*; q=.2", as_csv),
+            ("number:predict", "1", "application/json, text/plain, */*", as_json),
+            ("number:predict", "1", "text/csv;q=0.5, application/json", as_json),
+            ("number:predict", "1", "text/csv;q=0, */*", as_json),
+            ("number:predict", "1", "application/x-npy", as_json),
+            ("number:predict?factors=1", "1", None, as_json),
+            ("number:explain", "1", as_csv, as_json),
+            ("number/invocations", "x\n1", None, as_json),
+            ("number/invocations", "x\n1", "Text/CSV; charset=utf-8", as_csv),
+            ("number:predict", {"x": 1}, "*/*", as_json),
+            ("number:predict", {"x": 1}, "application/json, text/csv", as_json),
+            ("number:predict", {"x": 1}, as_csv, as_csv),
+        ]:
+            self.assertEqual(self.ask(path, body, accept)[:2], (200, expected), (path, accept))
+        self.assertEqual(self.ask("number:predict", "one", as_csv)[:2], (400, as_json))
+
+    def test_each_row_is_a_line_and_only_a_header_gets_a_header(self):
+        self.assertEqual(self.ask("matrix:predict", "1,2.5\n,4\n")[2], "1.0,2.5\n,4.0\n")
+        self.assertEqual(self.ask("matrix:predict", "a,b\n1,2.5")[2], "y_0,y_1\n1.0,2.5\n")
+        self.assertEqual(self.ask("table:predict", ROWS, "text/csv")[2], '41,0.5,pro\n9007199254740993,,"a ""b"""\n')
+        missing = pd.read_csv(io.StringIO(self.ask("number:predict", "x\n\n1\n\n")[2]))
+        np.testing.assert_array_equal(missing["y"], [np.nan, 1, np.nan])
+
+    def test_strings_are_the_same_as_in_json(self):
+        texts = ["=1+1", "@SUM(A1)", "007", " ", "", 'a "b"', "a,b", "two\nlines\n", "a\rb", "größe,", "null"]
+        written = self.ask("words:predict", texts, "text/csv")[2]
+        self.assertEqual(list(pd.read_csv(io.StringIO(written), header=None, dtype=str, na_filter=False)[0]), texts)
+
+    def test_a_ranking_returns_its_best_rows_with_their_ids(self):
+        (folder / "ranked.onnx").write_bytes(onnx_file.identity([("x", "score", "FP64", [-1])]))
+        apply("ranked", versions={"v1": {"artifact": "ranked.onnx"}}, rank={"items": "item", "top": 2})
+        best = pd.read_csv(
+            io.StringIO(self.ask("ranked:predict", "item,x\n01,1\n02,3\n03,2\n")[2]), dtype={"item": str}
+        )
+        self.assertEqual(best[["item", "score"]].to_numpy().tolist(), [["02", 3], ["03", 2]])
+
+    def test_an_output_without_a_row_axis_gets_406_with_the_json_to_send(self):
+        node.serve("turned", "v1", onnx_file.identity([("x", "y", "FP32", [-1, -1])], "Transpose"))
+        status, content_type, text = self.ask("turned:predict", "1,2,3\n4,5,6\n")
+        self.assertEqual((status, content_type), (406, "application/json"))
+        self.assertIn("output 'y' has no row axis, which CSV needs; send JSON in the envelope 'inputs'", text)
+        self.assertEqual(
+            post("turned:predict", {"inputs": [[1, 2, 3], [4, 5, 6]]})[2], {"outputs": [[1, 4], [2, 5], [3, 6]]}
+        )
+
+    def test_openapi_has_both_media_types(self):
+        paths = json.loads(node.ask("GET", "/v1/models/table/openapi.json")[2])["paths"]
+        for path in ("/v1/models/table:predict", "/v1/models/table/invocations"):
+            for part in (paths[path]["post"]["requestBody"], paths[path]["post"]["responses"]["200"]):
+                self.assertEqual(set(part["content"]), {"application/json", "text/csv"})
+
+    @pytest.mark.long
+    def test_a_classifier_has_the_columns_of_starling_run(self):
+        rows = pd.DataFrame({"a": [0.0, 1.0, 2.0], "b": [1.0, 0.0, 5.0]})
+        model = linear_model.LogisticRegression().fit(rows, ["no", "yes", "a,b"])
+        joblib.dump(model, folder / "classifier.joblib")
+        rows.to_csv(folder / "classified.csv", index=False)
+        node.serve("classifier", "v1", folder / "classifier.joblib")
+        answer = pd.read_csv(io.StringIO(self.ask("classifier:predict", rows.to_csv(index=False))[2]))
+        with mock.patch.dict(os.environ, STARLING_PYTHON=sys.executable, STARLING_PYTHON_ENV="PYTHONPATH"):
+            printed = node.run("run", folder / "classifier.joblib", "--from", folder / "classified.csv", "--to", "-")
+        ran = pd.read_csv(io.StringIO(printed))
+        pd.testing.assert_frame_equal(answer, ran[answer.columns])
+        self.assertEqual(list(answer.iloc[:, 0]), list(model.predict(rows)))
+        np.testing.assert_allclose(answer.iloc[:, 1:], model.predict_proba(rows), atol=1e-6)
+
+    @pytest.mark.long
+    def test_a_json_output_is_one_cell(self):
+        (folder / "nested").mkdir()
+        code = (
+            'sample = {"x": [1.0]}\npredict = lambda rows: {"found": [{"x": [x, "a"]} for x in rows["x"].tolist()]}\n'
+        )
+        (folder / "nested/model.py").write_text(code)
+        node.serve("nested", "v1", folder / "nested")
+        answer = pd.read_csv(io.StringIO(self.ask("nested:predict", "x\n1\n2\n")[2]))
+        self.assertEqual([json.loads(cell) for cell in answer["found"]], [{"x": [1, "a"]}, {"x": [2, "a"]}])
+
+
+class UnknownWrappers(unittest.TestCase):
+    def test_the_envelope_of_the_error_can_be_pasted(self):
+        matrix = onnx_file.identity([("input", "output", "FP32", [-1, 2])])
+        people = onnx_file.identity(TENSORS)
+        split = {"columns": list(ROWS[0]), "index": [0, 1], "data": [list(row.values()) for row in ROWS]}
+        cases = [
+            (matrix, {"data": [[1, 2], [3, 4]]}, [[1, 2], [3, 4]]),
+            (matrix, {"input_data": [1, 2]}, [1, 2]),
+            (matrix, {"Inputs": {"data": [[1, 2]]}}, [[1, 2]]),
+            (people, {"my rows: 1": ROWS}, ANSWERS),
+            (people, {"features": ROWS[0]}, ANSWERS[0]),
+            (people, {"input_data": split}, ANSWERS),
+        ]
+        for number, (file, body, expected) in enumerate(cases):
+            model = f"wrapped{number}"
+            node.serve(model, "v1", file)
+            status, _, answer = post(f"{model}:predict", body)
+            self.assertEqual(status, 400)
+            self.assertIn("the rows are under the key", answer["error"])
+            advice = answer["error"].split("`")[1]
+            manifest = f"apiVersion: starling/v1\nkind: Model\nmetadata: {{ name: {model} }}\nspec:\n  {advice}\n"
+            self.assertEqual(node.attempt("apply", "-f", "-", text=manifest).returncode, 0, manifest)
+            self.assertEqual(post(f"{model}:predict", body)[::2], (200, expected))
+
+    def test_other_keys_are_mentioned(self):
+        error = post("unnamed:predict", {"Inputs": {"data": [[1, 2]]}, "GlobalParameters": 1})[2]["error"]
+        self.assertIn("{ request: Inputs.data }", error)
+        self.assertIn("must leave out the other keys", error)
+
+    def test_other_mistakes_keep_their_error(self):
+        for model, body, expected in [
+            ("words", {"texts": ["a"]}, "did you mean 'text'?"),
+            ("words", {"text": "a", "tags": ["b"]}, "field 'tags': the model has no such field"),
+            ("unnamed", {"one": [[1, 2]], "other": [[1, 2]]}, "no such field"),
+            ("unnamed", {"data": [[1, 2, 3]]}, "no such field"),
+            ("unnamed", {"a": {"b": {"c": [[1, 2]]}}}, "no such field"),
+            ("unnamed", {"data": [[1, 2]], **dict.fromkeys("abcdefgh", 0)}, "no such field"),
+            ("unnamed", {"columns": ["a", "b"], "data": [[1, 2]]}, "--columns"),
+        ]:
+            self.assertIn(expected, post(f"{model}:predict", body)[2]["error"], body)
+
+
 class BadInput(unittest.TestCase):
     def test_errors_name_the_row_and_the_field_and_are_not_the_models(self):
         good = ROWS[0]
@@ -125,13 +439,12 @@ class BadInput(unittest.TestCase):
         def errors_and_wrong_inputs():
             return node.run("get", "routes", "people").splitlines()[1].split()[4:6]
 
-        # Only the version can tell that it takes no null or fraction. The other requests never reach it.
-        eventually("three are counted as wrong input", lambda: errors_and_wrong_inputs() == ["0", "3"])
+        eventually("all are counted as wrong input", lambda: errors_and_wrong_inputs() == ["0", "11"])
 
     def test_other_mistakes_get_their_own_status(self):
         too_large = {"Content-Length": str(REQUEST_BYTES_MAX + 1)}
         self.assertEqual(post("people:predict", b"", too_large)[0], 413)
-        self.assertEqual(post("people/invocations", "age\n41\n", {"Content-Type": "text/csv"})[0], 415)
+        self.assertEqual(post("people/invocations", "PAR1", {"Content-Type": "application/vnd.apache.parquet"})[0], 415)
         for path in ("nobody:predict", "people/versions/v9:predict", "people/predict"):
             self.assertEqual(post(path, ROWS[0])[0], 404, path)
         for method, path, allowed in (("GET", "people:predict", "POST"), ("POST", "people", "GET,HEAD")):

@@ -250,9 +250,8 @@ impl RequestSchema {
         for (role, version) in versions.iter().filter(|(_, version)| version.signature.matrix.is_none()) {
             let has_callers =
                 *role > Role::Idle || version.standing.is_some() || with_traffic.contains(&version.ordinal);
-            let order = &version.column_order;
-            if has_callers && !order.is_empty() && !schema.column_orders.contains(order) {
-                schema.column_orders.push(order.clone());
+            if has_callers && !version.column_order.is_empty() {
+                schema.column_orders.push(version.column_order.clone());
             }
         }
 
@@ -333,8 +332,9 @@ impl RequestSchema {
 
     /// The separate inputs that the values of a row without names are for. If no order has the row's width, it is the
     /// first one. `None` if no order is known, or if the row is the value of one input, such as a matrix.
-    pub fn column_order(&self, width: usize) -> Option<&[String]> {
+    pub fn column_order(&self, width: impl FnOnce() -> usize) -> Option<&[String]> {
         let first = self.column_orders.first()?;
+        let width = width();
         let only_input = self.main.matrix.as_ref().map(|matrix| &matrix.name).or(self.main.unnamed.as_ref());
         let fitting_input = only_input.filter(|name| {
             let own_width = self.input_type(name).map(|(_, shape)| shape.get(1).copied().unwrap_or(1));

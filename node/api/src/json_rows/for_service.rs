@@ -87,6 +87,30 @@ pub fn read_for_service(
     Ok(read)
 }
 
+/// Like [`read_for_service`], for the result of [`super::CsvBody::read`].
+pub fn read_csv_for_service(
+    parsed: Result<RowsRequest, RequestError>,
+    bytes: &Bytes,
+    mut sent: RawBody,
+    schema: &RequestSchema,
+) -> Result<RowsRequest, RequestError> {
+    let mut read = if schema.ranking.is_some() || schema.has_lookups() {
+        parsed?
+    } else {
+        sent.bytes = bytes.clone();
+        sent.set_form(BodyForm::Unknown);
+        sent.rows = parsed.as_ref().ok().map(|read| read.rows as u64);
+        sent.is_partial = parsed.as_ref().ok().is_none_or(|read| originals::has_unread(&read.request));
+        // The service may read another dialect, so only a local version returns the error.
+        parsed.unwrap_or_else(|error| {
+            sent.unread = error.into();
+            RowsRequest { request: Default::default(), ..derive(Json::NULL, schema, Dialect::Predict).read }
+        })
+    };
+    read.as_sent.body = Some(Box::new(sent));
+    Ok(read)
+}
+
 /// Classifies the layout of a body that fits the model's fields. `Translated` means that the service would not
 /// understand the original bytes, so the node must rebuild the call from the tensors.
 fn classify_layout(body: Json<'_>, read: &RowsRequest, schema: &RequestSchema) -> BodyForm {

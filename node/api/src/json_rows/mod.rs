@@ -7,6 +7,7 @@
 //! body → json_text → envelope → table → json_column → tensors
 //! ```
 
+mod csv;
 mod derived;
 mod empty_list;
 mod for_service;
@@ -34,8 +35,9 @@ use starling_tensors::json_column;
 use starling_tensors::json_records::Records;
 use starling_tensors::json_text::{Json, JsonKind};
 
+pub use self::csv::CsvBody;
 pub use self::empty_list::respond_to_empty_list;
-pub use self::for_service::read_for_service;
+pub use self::for_service::{read_csv_for_service, read_for_service};
 pub use self::shaped::{push_key, shape_response};
 use self::table::JsonTable;
 pub use self::wrapped::wrap_response_rows;
@@ -216,21 +218,19 @@ fn read_json<'j>(
             add_rows_or_columns(&mut table, body)?;
             AnswerForm::Outputs
         }
-        (JsonKind::List, _) => match vector_input(body, schema) {
-            Some(input) => {
+        (JsonKind::List, _) => match (vector_input(body, schema), table.order_of_flat_list(body)) {
+            (Some(input), _) => {
                 table.add_vector(input, body)?;
                 AnswerForm::Row
             }
-            None => match order_of_flat_list(body, schema) {
-                Some(order) => {
-                    table.add_ordered_rows(order, std::iter::once(body))?;
-                    AnswerForm::Row
-                }
-                None => {
-                    table.add_rows(body)?;
-                    AnswerForm::Rows
-                }
-            },
+            (_, Some(order)) => {
+                table.add_lists(&order, std::iter::once(body))?;
+                AnswerForm::Row
+            }
+            _ => {
+                table.add_rows(body)?;
+                AnswerForm::Rows
+            }
         },
         (JsonKind::Object, _) => {
             // Limits memory. A larger object has an unknown or repeated key within this many entries, so it still
@@ -300,15 +300,6 @@ fn vector_input<'s>(list: Json<'_>, schema: &'s RequestSchema) -> Option<&'s str
         schema.contract(schema.ordinal).is_some_and(|contract| contract.form == RequestForm::Vector);
     matches!(schema.input_type(name)?.1, [_, width] if *width > 1 || service_takes_vector)
         .then_some(name.as_str())
-}
-
-/// A flat list such as `["M", 0.4]` is also one row if the model has several inputs in a known order.
-fn order_of_flat_list<'s>(list: Json<'_>, schema: &'s RequestSchema) -> Option<&'s [String]> {
-    // With only one required input, each value is a row.
-    if schema.main.unnamed.is_some() || !is_single_value(list.elements().next()?) {
-        return None;
-    }
-    schema.column_order(list.elements().count())
 }
 
 fn is_single_value(value: Json<'_>) -> bool {

@@ -38,7 +38,7 @@ pub(super) struct SentField<'s, 'j> {
     /// The first error of a field that the serving version may ignore. Its further values are skipped.
     pub unread: Option<String>,
     /// The rows, counted from 0, whose values do not have the input's type. `None` if no version takes such values.
-    originals: Option<Vec<(usize, Json<'j>)>>,
+    pub originals: Option<Vec<(usize, Json<'j>)>>,
     /// The error for the first of the `originals` that does not convert.
     unconverted: Option<String>,
 }

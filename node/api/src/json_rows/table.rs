@@ -25,7 +25,7 @@ use crate::RequestError;
 /// Maximum number of names of fields that an error lists.
 const LISTED_MAX: usize = 20;
 /// Maximum number of values that the rows of a request may leave out. One empty row, `{}`, can omit thousands.
-const MISSING_VALUES_MAX: usize = 1 << 22;
+pub(super) const MISSING_VALUES_MAX: usize = 1 << 22;
 /// Maximum number of rows for which memory is reserved before they are read.
 const RESERVED_ROWS_MAX: usize = 1_024;
 
@@ -72,10 +72,10 @@ impl<'s, 'j> JsonTable<'s, 'j> {
             return Err(format!("the list has no rows{cause}"));
         };
         if let Some(order) = self.order_of(records.first) {
-            return Ok(self.add_ordered_rows(order, rows.elements())?);
+            return Ok(self.add_lists(&order, rows.elements())?);
         }
         if !self.is_record(records.first) {
-            let index = self.only_field(records.first)?;
+            let index = self.only_field(records.first.kind())?;
             return rows
                 .elements()
                 .try_for_each(|row| self.add_value(index, row).and_then(|()| self.end_row()));
@@ -83,42 +83,37 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         Ok(self.add_records(records)?)
     }
 
-    /// The fields of the row, if it is a list of values for separate inputs whose order is known.
-    pub(super) fn order_of(&self, row: Json<'_>) -> Option<&'s [String]> {
-        if row.kind() == JsonKind::List { self.schema.column_order(row.elements().count()) } else { None }
+    /// [`Self::ordered_fields`] for a row that is a list.
+    pub(super) fn order_of(&self, row: Json<'_>) -> Option<Vec<Option<usize>>> {
+        if row.kind() == JsonKind::List { self.ordered_fields(|| row.elements().count()) } else { None }
     }
 
-    /// Adds rows that are lists with one value for each name in `order`.
-    pub(super) fn add_ordered_rows(
+    /// A flat list such as `["M", 0.4]` is one row, unless each of its values can be a row of the only input.
+    pub(super) fn order_of_flat_list(&self, list: Json<'_>) -> Option<Vec<Option<usize>>> {
+        let is_flat =
+            matches!(list.text()[1..].trim_start().as_bytes(), [first, ..] if !b"[{]".contains(first));
+        if is_flat && self.schema.main.unnamed.is_none() { self.order_of(list) } else { None }
+    }
+
+    /// The fields of a row without names, if their order is known. A column that a release has dropped has no field.
+    pub(super) fn ordered_fields(&self, width: impl FnOnce() -> usize) -> Option<Vec<Option<usize>>> {
+        Some(self.schema.column_order(width)?.iter().map(|name| self.find(name)).collect())
+    }
+
+    /// Adds rows that are lists with one value for each of `indexes`. A value without an index is left out.
+    pub(super) fn add_lists(
         &mut self,
-        order: &[String],
+        indexes: &[Option<usize>],
         rows: impl Iterator<Item = Json<'j>>,
     ) -> Result<(), RequestError> {
-        // Callers still send a column that a release has dropped.
-        let indexes = Vec::from_iter(order.iter().map(|name| self.find(name)));
         for row in rows {
-            let width = row.elements().count();
-            if width != order.len() {
-                let expected =
-                    format!("{} values ({})", order.len(), listed(order.iter().map(String::as_str), ", "));
-                let got = if row.kind() == JsonKind::List {
-                    width.to_string()
-                } else {
-                    row.kind().describe().to_owned()
-                };
-                return Err(format!("row {}: expected {expected}, got {got}", self.rows + 1).into());
+            require_width(self.rows + 1, indexes.len(), row.elements().count())?;
+            for (index, value) in indexes.iter().zip(row.elements()) {
+                index.map_or(Ok(()), |index| self.add_value(index, value))?;
             }
-            self.add_list(&indexes, row)?;
+            self.end_row()?;
         }
         Ok(())
-    }
-
-    /// Adds a row that has one value for each of `indexes`. A value without an index is left out.
-    pub(super) fn add_list(&mut self, indexes: &[Option<usize>], row: Json<'j>) -> Result<(), RequestError> {
-        for (index, value) in indexes.iter().zip(row.elements()) {
-            index.map_or(Ok(()), |index| self.add_value(index, value))?;
-        }
-        Ok(self.end_row()?)
     }
 
     /// Adds rows that are objects with fields.
@@ -281,7 +276,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 self.add_tensor(index, tensor)?;
             }
         } else {
-            self.add_tensor(self.only_field(columns)?, columns)?;
+            self.add_tensor(self.only_field(columns.kind())?, columns)?;
         }
 
         let lengths =
@@ -522,7 +517,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     #[inline(always)]
-    fn field_at(&mut self, index: usize) -> &mut SentField<'s, 'j> {
+    pub(super) fn field_at(&mut self, index: usize) -> &mut SentField<'s, 'j> {
         let schema = self.schema;
         let dialect = self.dialect;
         let width = &mut self.width;
@@ -542,7 +537,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         SentField::new(name, described, column, schema.takes_sent)
     }
 
-    fn index_of(&self, name: &str, row: Option<usize>) -> Result<usize, String> {
+    pub(super) fn index_of(&self, name: &str, row: Option<usize>) -> Result<usize, String> {
         self.find(name).ok_or_else(|| located(row, name, self.no_such_field(name)))
     }
 
@@ -586,10 +581,10 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     /// Finds the field for values that come without a name. The order of several inputs is never guessed.
-    fn only_field(&self, value: Json<'_>) -> Result<usize, String> {
+    pub(super) fn only_field(&self, kind: JsonKind) -> Result<usize, String> {
         let fields = &self.schema.fields;
         let main = &self.schema.main;
-        let is_list = value.kind() == JsonKind::List;
+        let is_list = kind == JsonKind::List;
         let matrix = if is_list { main.matrix.as_ref().map(|matrix| &matrix.name) } else { None };
         if let Some(name) = matrix.or(main.unnamed.as_ref()) {
             return self.index_of(name, None);
@@ -604,26 +599,22 @@ impl<'s, 'j> JsonTable<'s, 'j> {
                 format!(
                     "row 1: expected an object with the model's fields ({}), got {}{advice}",
                     self.names(),
-                    value.kind().describe()
+                    kind.describe()
                 )
             })
     }
 
     /// Explains how to state the order of the inputs. Empty if that would not make a row without names valid.
     pub(super) fn order_advice(&self) -> String {
-        let inputs = || self.schema.fields.iter().take(self.schema.main.field_count);
-        let is_column = |field: &&RequestField| matches!(field.shape[..], [-1 | 1] | [-1 | 1, 1]);
-        let has_only_columns =
-            inputs().all(|field| is_column(&field) || field.presence == Presence::Optional);
-        if !has_only_columns || self.dialect == Dialect::CommandLine || self.schema.has_lookups() {
+        let inputs = self.schema.fields.iter().take(self.schema.main.field_count);
+        let inputs = inputs.filter(|field| field.presence != Presence::Optional);
+        let is_column = |field: &RequestField| matches!(field.shape[..], [-1 | 1] | [-1 | 1, 1]);
+        if !inputs.clone().all(is_column) || self.dialect == Dialect::CommandLine || self.schema.has_lookups()
+        {
             return String::new();
         }
-        let names = listed(inputs().filter(is_column).map(|field| field.name.as_str()), ",");
-        let is_plain = names.chars().all(|letter| letter.is_alphanumeric() || "_-.,".contains(letter));
-        let names = if is_plain { names } else { format!("'{}'", names.replace('\'', r"'\''")) };
-        format!(
-            "; for rows without names, release the model with `--columns {names}`, in the order that callers use"
-        )
+        let names = listed(inputs, ",");
+        format!("; for rows without names, release the model with `--columns '{names}'`, in your order")
     }
 
     fn no_such_field(&self, name: &str) -> String {
@@ -645,14 +636,18 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         format!("the model has no such field; it has {}{hint}", self.names())
     }
 
-    fn names(&self) -> String {
-        let requested = self.schema.fields.iter().filter(|field| field.is_in_examples());
-        listed(requested.map(|field| field.name.as_str()), ", ")
+    pub(super) fn names(&self) -> String {
+        listed(self.schema.fields.iter().filter(|field| field.is_in_examples()), ", ")
     }
 }
 
-fn listed<'n>(names: impl Iterator<Item = &'n str>, separator: &str) -> String {
-    let mut names: Vec<&str> = names.take(LISTED_MAX + 1).collect();
+pub(super) fn require_width(row: usize, expected: usize, width: usize) -> Result<(), RequestError> {
+    let error = || format!("row {row}: expected {expected} values, got {width}").into();
+    if width == expected { Ok(()) } else { Err(error()) }
+}
+
+fn listed<'f>(fields: impl Iterator<Item = &'f RequestField>, separator: &str) -> String {
+    let mut names: Vec<&str> = fields.map(|field| field.name.as_str()).take(LISTED_MAX + 1).collect();
     if let Some(beyond) = names.get_mut(LISTED_MAX) {
         *beyond = "…";
     }

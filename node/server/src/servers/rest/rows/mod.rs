@@ -1,4 +1,4 @@
-//! Handles rows of plain JSON at `/v1/models/M:predict`, `:explain` and `/v1/models/M/invocations`. Each
+//! Handles rows of plain JSON or CSV at `/v1/models/M:predict`, `:explain` and `/v1/models/M/invocations`. Each
 //! request becomes one of the Open Inference Protocol, so that it is routed, logged and counted like any
 //! other.
 
@@ -18,7 +18,7 @@ use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
 use hyper::body::Body as HttpBody;
 use serde_json::Value;
-use starling_api::json_rows::{self, Dialect, PARAMETERS_MAX, RowsRequest};
+use starling_api::json_rows::{self, CsvBody, Dialect, PARAMETERS_MAX, RowsRequest};
 use starling_api::rest::uploads::Upload;
 use starling_engine::InferError;
 use starling_engine::remote::RawBody;
@@ -90,12 +90,22 @@ where
         return Ok(response);
     }
 
-    let upload = if dialect == Dialect::Predict { Upload::new(&head.headers, &body) } else { None };
+    let csv = head.headers.get(header::CONTENT_TYPE).and_then(|it| CsvBody::new(it.as_bytes(), &body));
+    let upload =
+        if dialect == Dialect::Predict && csv.is_none() { Upload::new(&head.headers, &body) } else { None };
     let read = match upload {
         Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
         None => {
             // A *service* is an external model server to which a version forwards its requests.
-            let parsed = if schema.has_service {
+            let parsed = if let Some(csv) = csv {
+                let parsed = csv.read(&schema, dialect).map(|(read, _)| read);
+                if schema.has_service {
+                    let sent = RawBody { bytes: body.clone(), ..content_type_and_query(head) };
+                    json_rows::read_csv_for_service(parsed, sent, &schema)
+                } else {
+                    parsed
+                }
+            } else if schema.has_service {
                 json_rows::read_for_service(&body, content_type_and_query(head), &schema, dialect)
             } else {
                 json_rows::read(&body, &schema, dialect)
@@ -152,22 +162,21 @@ fn content_type_and_query(head: &Parts) -> RawBody {
 }
 
 /// Builds the error for a body that could not be parsed. The content type is checked only now, because `curl -d` labels
-/// JSON as a form. CSV and Parquet, which MLflow's server accepts, get a clearer error than one about JSON syntax.
+/// JSON as a form. Parquet, which MLflow's server accepts, gets a clearer error than one about JSON syntax.
 fn refusal(problem: String, headers: &HeaderMap, body: &[u8]) -> RestError {
+    const PARQUET: &str = "application/vnd.apache.parquet";
     let content_type = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
-    let tables = ["text/csv", "application/vnd.apache.parquet"];
-    match tables.into_iter().find(|table| content_type.starts_with(table.as_bytes())) {
-        Some(table) => {
-            let text = format!("{table} is not supported; send the rows as JSON, such as dataframe_split");
-            RestError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text)
-        }
-        None if content_type == b"application/octet-stream" || str::from_utf8(body).is_err() => {
-            RestError::bad_request(format!(
-                "{problem}; to send a file of any kind, use a multipart form, as `curl -F` does"
-            ))
-        }
-        None => RestError::bad_request(problem),
+    if content_type.starts_with(PARQUET.as_bytes()) {
+        let text =
+            format!("{PARQUET} is not supported; send the rows as CSV, or as JSON, such as dataframe_split");
+        return RestError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text);
     }
+    let is_binary = content_type == b"application/octet-stream" || str::from_utf8(body).is_err();
+    if is_binary && CsvBody::new(content_type, body).is_none() {
+        let advice = "to send a file of any kind, use a multipart form, as `curl -F` does";
+        return RestError::bad_request(format!("{problem}; {advice}"));
+    }
+    RestError::bad_request(problem)
 }
 
 /// Adds the query string to the parameters, because a bare row has no field for them. It overrides the body.
