@@ -10,6 +10,7 @@
 mod csv;
 mod derived;
 mod empty_list;
+mod envelope_advice;
 mod for_service;
 mod lenient;
 mod matrix_rows;
@@ -37,6 +38,7 @@ use starling_tensors::json_text::{Json, JsonKind};
 
 pub use self::csv::CsvBody;
 pub use self::empty_list::respond_to_empty_list;
+pub use self::envelope_advice::advise_envelope;
 pub use self::for_service::{read_csv_for_service, read_for_service};
 pub use self::shaped::{push_key, shape_response};
 use self::table::JsonTable;

@@ -109,6 +109,7 @@ where
                 json_rows::read_for_service(&body, content_type_and_query(head), &schema, dialect)
             } else {
                 json_rows::read(&body, &schema, dialect)
+                    .map_err(|error| json_rows::advise_envelope(error, &body, &schema, dialect))
             };
             parsed.map_err(|problem| refusal(problem.into(), &head.headers, &body))?
         }
