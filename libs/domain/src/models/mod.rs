@@ -91,8 +91,8 @@ pub struct Version {
     pub contract: Option<Arc<str>>,
     /// The outputs of the signature that have one JSON value for each row, which callers get without quotes.
     pub json_outputs: Vec<String>,
-    /// The columns of the matrix as callers send it, inherited from the version that was live at the push. Empty if
-    /// they are those of the signature.
+    /// The fields of a row without names as callers send it: inherited from the version that was live at the push, or
+    /// stated by `--columns` for separate inputs. Empty if they are the columns of the signature's matrix, or unknown.
     pub column_order: Vec<String>,
     pub input_forms: InputForms,
     /// The class labels of a classifier's outputs. `None` if there are none, or no node has reported them since

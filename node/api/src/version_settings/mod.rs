@@ -74,7 +74,7 @@ pub struct VersionSpec {
     /// does not compile
     #[arg(skip)]
     engine: Option<Keyword<options::Engine>>,
-    /// For a model that takes one matrix: names for its columns, in order
+    /// The fields of a row without names, in order: names for the columns of a matrix, or the model's inputs
     #[arg(skip)]
     columns: Option<Vec<String>>,
     /// All outputs of the version, each with the model's output that it maps to, such as `probabilities[2]`

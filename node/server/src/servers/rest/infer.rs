@@ -43,7 +43,6 @@ use crate::servers::{Node, Peer};
 /// In Triton's binary format, the length of the JSON that precedes the tensor data. 0 means a single raw tensor.
 const JSON_LENGTH_HEADER: HeaderName = HeaderName::from_static("inference-header-content-length");
 const BINARY: HeaderValue = HeaderValue::from_static("application/octet-stream");
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const IMAGE: &[u8] = b"image/";
 /// Usual number of response headers: the content type, the routing details and the request id.
 const RESPONSE_HEADER_COUNT: usize = 12;
@@ -251,7 +250,13 @@ pub(super) async fn run_inference(
         return Ok(relayed(*reply, answer_headers));
     }
 
-    let is_plain_text = form.is_plain_text(&answer);
+    let text_type = match form.content_type(&answer) {
+        Ok(text_type) => text_type,
+        Err(error) => {
+            let refused = RequestTimer::close(account, Err(error));
+            return refused.map_err(|it| RestError::new(http::StatusCode::NOT_ACCEPTABLE, it.to_string()));
+        }
+    };
     let encoded = if form.raw_bytes_for_json(&answer) > JSON_BYTES_MAX {
         let decision_params = decision_params.to_vec();
         // The work goes on if the caller disconnects, so it holds the response's share of the budget.
@@ -282,8 +287,7 @@ pub(super) async fn run_inference(
             answer_headers.insert(JSON_LENGTH_HEADER, HeaderValue::from(json_bytes));
             BINARY
         }
-        None if is_plain_text => HeaderValue::from_static("text/plain; charset=utf-8"),
-        None => JSON,
+        None => text_type,
     };
     answer_headers.insert(header::CONTENT_TYPE, content_type);
 

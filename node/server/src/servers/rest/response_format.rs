@@ -1,10 +1,14 @@
 //! The interface through which the REST port writes a prediction in each of its formats.
 
+use http::HeaderValue;
 use starling_api::rest::decode::OutputEncoding;
 use starling_api::rest::encode::{DecisionFields, Encoded, encode};
+use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_serving::context::SentDetails;
 use starling_serving::request_schema::ranking::ServedList;
+
+pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 pub(super) trait ResponseFormat: Send + 'static {
     /// Details of how the client sent the request that its tensors do not show. Empty by default.
@@ -23,9 +27,9 @@ pub(super) trait ResponseFormat: Send + 'static {
     /// Number of raw bytes in the outputs that are written as JSON.
     fn raw_bytes_for_json(&self, answer: &ModelInferResponse) -> usize;
 
-    /// Whether the body will be plain text instead of JSON.
-    fn is_plain_text(&self, _: &ModelInferResponse) -> bool {
-        false
+    /// The content type of a body without binary tensors. Fails if the type that the caller accepts cannot hold it.
+    fn content_type(&self, _: &ModelInferResponse) -> Result<HeaderValue, InferError> {
+        Ok(JSON)
     }
 
     /// Writes the body of a response with raw outputs. An error explains what cannot be written.

@@ -145,7 +145,13 @@ impl Candidate {
         }
         let options = inherited_files.options.map(|options| options.values()).unwrap_or_default();
         let mut inherited: Vec<String> = options.keys().map(|key| format!("the option {key}")).collect();
-        inherited.extend(inspected.column_order.first().map(|_| "the order of the matrix".to_owned()));
+        let order = &inspected.column_order;
+        let signature = serde_json::from_str::<starling_domain::Signature>(&inspected.signature);
+        if !order.is_empty() && signature.is_ok_and(|signature| signature.matrix.is_some()) {
+            inherited.push("the order of the matrix".to_owned());
+        } else if !order.is_empty() && live.is_some_and(|live| live.column_order == *order) {
+            inherited.push("the order of the inputs".to_owned());
+        }
         inherited.extend(inherited_files.sample.map(|_| "the example rows".to_owned()));
         inherited.extend(Some(version_settings::describe(&base)).filter(|words| !words.is_empty()));
         Ok(Self { artifact, settings, inspected, inherited, is_sample_dropped, copy, _folder: folder })

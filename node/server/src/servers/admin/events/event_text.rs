@@ -213,7 +213,7 @@ fn describe_model(event: &ModelEvent, label: &dyn Fn(Ordinal) -> String) -> Stri
             format!("{model}: {} returns JSON values in {}", label(*ordinal), outputs.join(", "))
         }
         ModelEvent::ColumnOrderSet { model, ordinal, .. } => {
-            format!("{model}: {} reads a matrix in the order of the live version", label(*ordinal))
+            format!("{model}: {} reads rows without names in its callers' order", label(*ordinal))
         }
         ModelEvent::InputFormsSet { model, ordinal, .. } => {
             format!("{model}: {} has inputs that it converts itself, such as times", label(*ordinal))

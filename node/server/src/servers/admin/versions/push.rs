@@ -67,10 +67,16 @@ impl PushMetadata {
     }
 
     /// A remote service gets the caller's own body, so it inherits no order.
-    pub(super) fn column_order(&self, state: &State, signature: &Signature, is_remote: bool) -> Vec<String> {
+    pub(super) fn column_order(
+        &self,
+        state: &State,
+        signature: &Signature,
+        stated: Vec<String>,
+        is_remote: bool,
+    ) -> Vec<String> {
         match self.predecessor(state) {
-            Some(live) if !is_remote => live.column_order_for(signature),
-            _ => Vec::new(),
+            Some(live) if !is_remote => live.column_order_for(signature, stated),
+            _ => stated,
         }
     }
 }
@@ -127,6 +133,7 @@ pub(crate) async fn push(
         is_detector,
         contract,
         json_outputs,
+        stated_order,
         input_forms,
         classes,
     } = inspect_upload(&node, &caller, &announced, file).await?;
@@ -161,7 +168,14 @@ pub(crate) async fn push(
     // A *contract* is the request and response shape of a remote service. A local version may inherit it.
     let contract =
         if is_remote { contract } else { inherited_contract(&state, announced.model.as_str(), &signature) };
-    let column_order = announced.column_order(&state, &signature, is_remote);
+    let column_order = announced.column_order(&state, &signature, stated_order.clone(), is_remote);
+    let order_notice = (!stated_order.is_empty() && stated_order != column_order).then(|| {
+        format!(
+            "rows without names keep the order of the live version, {}; to change it together with the callers, \
+             release with --default-settings",
+            column_order.join(",")
+        )
+    });
     let contents = Contents {
         digest,
         size_bytes,
@@ -182,7 +196,7 @@ pub(crate) async fn push(
     store_classes(running, &caller, &pushed, classes).await;
     let notice = Some(notice).filter(|notice| !notice.is_empty());
     let shortage = lack_of_memory(running, &pushed.model, |ordinal| ordinal.get() == pushed.ordinal);
-    let notices = [replaced, notice, ranking_notice, origin_notice, size_notice, shortage];
+    let notices = [replaced, notice, order_notice, ranking_notice, origin_notice, size_notice, shortage];
     let notice = notices.into_iter().flatten().collect::<Vec<_>>().join("; ");
     Ok(PushVersionResponse { notice, speed_note: speed_note.unwrap_or_default(), ..pushed })
 }

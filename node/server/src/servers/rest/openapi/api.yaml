@@ -10,6 +10,7 @@ operations:
     parameters: [key, factors]
     request: PredictRequest
     uploads: true
+    csv: true
     response: PredictResponse
     predicts: true
   - method: post
@@ -30,6 +31,7 @@ operations:
     summary: Predict from a request of MLflow
     parameters: [key, factors]
     request: Envelope
+    csv: true
     response: Predictions
     predicts: true
   - method: post

@@ -55,7 +55,7 @@ pub(super) fn document(
         if let Some(forms) = operation["requestBody"]["content"].as_object_mut()
             && !takes_files
         {
-            forms.retain(|media_type, _| media_type == "application/json");
+            forms.retain(|media_type, _| matches!(media_type.as_str(), "application/json" | "text/csv"));
         }
         if action == ":predict" {
             operation["summary"] = json!(summary);

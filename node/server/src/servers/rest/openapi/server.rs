@@ -43,6 +43,9 @@ struct Operation {
     /// Whether the body may also be a file, or a form with files.
     #[serde(default)]
     uploads: bool,
+    /// Whether the rows and their predictions may also be CSV.
+    #[serde(default)]
+    csv: bool,
 }
 
 pub(super) fn document() -> Result<&'static Value, RestError> {
@@ -119,11 +122,17 @@ impl Operation {
             forms["multipart/form-data"] = json!({ "schema": parts });
         }
 
-        let responses = &mut described["responses"];
         if let Some(schema) = &self.response {
-            responses["200"]["content"] = content(schema);
+            described["responses"]["200"]["content"] = content(schema);
         }
 
+        if self.csv {
+            let csv = json!({ "schema": { "type": "string" } });
+            described["requestBody"]["content"]["text/csv"] = csv.clone();
+            described["responses"]["200"]["content"]["text/csv"] = csv;
+        }
+
+        let responses = &mut described["responses"];
         if self.predicts {
             let names = components["headers"].as_object().into_iter().flat_map(Map::keys);
             let headers = names.map(|name| (name.clone(), reference("headers", name)));

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http::HeaderValue;
 use serde_json::{Map, Value};
 use starling_api::json_rows::{
     AnswerForm, Dialect, PassThroughJson, push_key, shape_response, wrap_response_rows,
@@ -12,11 +13,11 @@ use starling_api::json_rows::{
 use starling_api::rest::encode::{DecisionFields, Encoded};
 use starling_domain::Ordinal;
 use starling_domain::models::DataType;
-use starling_engine::json_outputs;
 use starling_engine::parameters::RANKED_ROWS;
 use starling_engine::remote::Envelope;
 use starling_engine::remote::contract::{RequestForm, ResponseShape, RowsLayout};
 use starling_engine::tensor::respond::{JSON_PARAMETER, MLFLOW_FORM_PARAMETER, marked_contents};
+use starling_engine::{InferError, json_outputs};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_proto::inference::model_infer_response::InferOutputTensor;
@@ -29,7 +30,8 @@ use starling_tensors::bytes_elements;
 use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::json_writer::{JsonWriter, Style, push_quoted, write_list};
 
-use crate::servers::rest::response_format::ResponseFormat;
+use super::csv::CsvLayout;
+use crate::servers::rest::response_format::{JSON, ResponseFormat};
 use crate::servers::transport::starling_headers::{PARAMETER_PREFIX, choices};
 
 /// Initial size of the buffer, enough for one row of a classifier.
@@ -47,6 +49,8 @@ pub(super) struct RowsResponse {
     pub(super) envelope: Option<Arc<Envelope>>,
     /// Set if some version has the contract of a service.
     pub(super) contracts: Option<Arc<RequestSchema>>,
+    /// Set if the caller gets CSV instead of JSON.
+    pub(super) csv: Option<CsvLayout>,
 }
 
 /// The arrangement of the predictions in an envelope.
@@ -87,10 +91,16 @@ impl ResponseFormat for RowsResponse {
         answer.raw_output_contents.iter().map(Bytes::len).sum::<usize>() + name_bytes * self.rows
     }
 
-    fn is_plain_text(&self, answer: &ModelInferResponse) -> bool {
-        let layout = self.service_shape(answer).and_then(|shape| shape.layout.as_ref());
-        layout.is_some_and(|layout| layout.rows == RowsLayout::Text)
-            && matches!(&answer.outputs[..], [only] if only.shape == [1])
+    fn content_type(&self, answer: &ModelInferResponse) -> Result<HeaderValue, InferError> {
+        if self.csv.is_some() {
+            self.require_row_axes(answer)?;
+            return Ok(HeaderValue::from_static("text/csv; charset=utf-8"));
+        }
+        Ok(if self.is_plain_text(answer) {
+            HeaderValue::from_static("text/plain; charset=utf-8")
+        } else {
+            JSON
+        })
     }
 
     fn encode(&self, answer: &ModelInferResponse, _: DecisionFields<'_>) -> Result<Encoded, String> {
@@ -104,6 +114,10 @@ impl ResponseFormat for RowsResponse {
 
         let shape = self.service_shape(answer);
         let mut fields = self.fields(answer, &marked, shape)?;
+        if let Some(layout) = self.csv {
+            let csv = self.write_csv(layout, answer, &mut fields).map_err(|error| error.to_string())?;
+            return Ok(Encoded { body: csv.into_bytes(), json_bytes: None });
+        }
         let mut notes = Notes::new(answer);
 
         let mut json = String::with_capacity(JSON_BYTES_USUAL);
@@ -152,6 +166,12 @@ impl ResponseFormat for RowsResponse {
 }
 
 impl RowsResponse {
+    pub(super) fn is_plain_text(&self, answer: &ModelInferResponse) -> bool {
+        let layout = self.service_shape(answer).and_then(|shape| shape.layout.as_ref());
+        layout.is_some_and(|layout| layout.rows == RowsLayout::Text)
+            && matches!(&answer.outputs[..], [only] if only.shape == [1])
+    }
+
     /// `None` unless the version that has answered replaces a service, and the request had that service's form.
     fn service_shape(&self, answer: &ModelInferResponse) -> Option<&ResponseShape> {
         let schema = self.contracts.as_ref()?;
@@ -292,14 +312,14 @@ impl RowsResponse {
     }
 }
 
-struct Field<'a> {
-    name: &'a str,
-    values: Values<'a>,
+pub(super) struct Field<'a> {
+    pub(super) name: &'a str,
+    pub(super) values: Values<'a>,
     /// Whether the object of a row leaves the key out if the value is missing.
     omits_null: bool,
 }
 
-enum Values<'a> {
+pub(super) enum Values<'a> {
     Tensor(Tensor<'a>),
     /// JSON text for each row, or a single text that applies to all rows.
     Texts(Cow<'a, [String]>),
@@ -313,7 +333,7 @@ impl Field<'_> {
         }
     }
 
-    fn write_row(&mut self, row: usize, rows: usize, json: &mut String) -> Result<(), String> {
+    pub(super) fn write_row(&mut self, row: usize, rows: usize, json: &mut String) -> Result<(), String> {
         let has_rows = self.has_rows(rows);
         match &mut self.values {
             Values::Tensor(tensor) if has_rows => tensor.write(1, json),
@@ -352,8 +372,8 @@ impl Field<'_> {
 }
 
 /// An output, whose elements are written from first to last.
-struct Tensor<'a> {
-    shape: &'a [i64],
+pub(super) struct Tensor<'a> {
+    pub(super) shape: &'a [i64],
     writer: JsonWriter<'a>,
     is_kept: bool,
 }

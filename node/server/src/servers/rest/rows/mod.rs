@@ -3,6 +3,7 @@
 //! other.
 
 mod answer;
+mod csv;
 mod path;
 
 use std::fmt::Display;
@@ -30,6 +31,7 @@ use starling_serving::request_schema::RequestSchema;
 use starling_serving::spans::OpenSpan;
 
 use self::answer::RowsResponse;
+use self::csv::CsvLayout;
 pub(super) use self::path::RowsPath;
 pub(in crate::servers) use self::path::{Verb, split_verb};
 use super::error::RestError;
@@ -91,30 +93,29 @@ where
     }
 
     let csv = head.headers.get(header::CONTENT_TYPE).and_then(|it| CsvBody::new(it.as_bytes(), &body));
+    let wants_csv = csv::is_accepted(&head.headers, csv.is_some() && verb == Verb::Predict);
+    let mut has_header = false;
     let upload =
         if dialect == Dialect::Predict && csv.is_none() { Upload::new(&head.headers, &body) } else { None };
     let read = match upload {
         Some(upload) => Box::pin(upload.read(body.clone(), &schema)).await?,
         None => {
+            let from_csv = csv.map(|csv| csv.read(&schema, dialect));
+            has_header = matches!(from_csv, Some(Ok((_, true))));
+            let from_csv = from_csv.map(|parsed| parsed.map(|(read, _)| read));
             // A *service* is an external model server to which a version forwards its requests.
-            let parsed = if let Some(csv) = csv {
-                let parsed = csv.read(&schema, dialect).map(|(read, _)| read);
-                if schema.has_service {
-                    let sent = RawBody { bytes: body.clone(), ..content_type_and_query(head) };
-                    json_rows::read_csv_for_service(parsed, sent, &schema)
-                } else {
-                    parsed
-                }
-            } else if schema.has_service {
-                json_rows::read_for_service(&body, content_type_and_query(head), &schema, dialect)
-            } else {
-                json_rows::read(&body, &schema, dialect)
-                    .map_err(|error| json_rows::advise_envelope(error, &body, &schema, dialect))
+            let sent = schema.has_service.then(|| content_type_and_query(head));
+            let parsed = match (from_csv, sent) {
+                (Some(parsed), Some(sent)) => json_rows::read_csv_for_service(parsed, &body, sent, &schema),
+                (Some(parsed), None) => parsed,
+                (None, Some(sent)) => json_rows::read_for_service(&body, sent, &schema, dialect),
+                (None, None) => json_rows::read(&body, &schema, dialect)
+                    .map_err(|error| json_rows::advise_envelope(error, &body, &schema, dialect)),
             };
             parsed.map_err(|problem| refusal(problem.into(), &head.headers, &body))?
         }
     };
-    let (request, answer) = split(read, &schema, dialect);
+    let (request, mut answer) = split(read, &schema, dialect);
 
     // Frees the memory early, because the model may run for a long time.
     drop((body, schema));
@@ -124,6 +125,9 @@ where
     if verb == Verb::Explain {
         request.parameters.entry(FACTORS_REQUEST_PARAMETER.to_owned()).or_insert(InferParameter::TRUE);
     }
+    // CSV has no columns for explanations.
+    let is_explained = request.parameters.contains_key(FACTORS_REQUEST_PARAMETER);
+    answer.csv = (wants_csv && !is_explained).then_some(CsvLayout { has_header });
     run_inference(node, request, caller, &head.headers, answer, None).await
 }
 
@@ -152,7 +156,7 @@ fn split(
     kept.retain(|field| schema.outputs.iter().all(|output| output.name != field.name));
     let envelope = if is_wrapped { schema.envelope.clone() } else { None };
     let contracts = schema.has_contracts().then(|| Arc::clone(schema));
-    (request, RowsResponse { form, dialect, rows, kept, as_sent, envelope, contracts })
+    (request, RowsResponse { form, dialect, rows, kept, as_sent, envelope, contracts, csv: None })
 }
 
 /// The content type and query string to pass on to a remote service.
@@ -165,19 +169,17 @@ fn content_type_and_query(head: &Parts) -> RawBody {
 /// Builds the error for a body that could not be parsed. The content type is checked only now, because `curl -d` labels
 /// JSON as a form. Parquet, which MLflow's server accepts, gets a clearer error than one about JSON syntax.
 fn refusal(problem: String, headers: &HeaderMap, body: &[u8]) -> RestError {
-    const PARQUET: &str = "application/vnd.apache.parquet";
     let content_type = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
-    if content_type.starts_with(PARQUET.as_bytes()) {
-        let text =
-            format!("{PARQUET} is not supported; send the rows as CSV, or as JSON, such as dataframe_split");
-        return RestError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text);
-    }
     let is_binary = content_type == b"application/octet-stream" || str::from_utf8(body).is_err();
-    if is_binary && CsvBody::new(content_type, body).is_none() {
+    if content_type.starts_with(b"application/vnd.apache.parquet") {
+        let text = "Parquet is not supported; send the rows as CSV, or as JSON, such as dataframe_split";
+        RestError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text)
+    } else if is_binary && CsvBody::new(content_type, body).is_none() {
         let advice = "to send a file of any kind, use a multipart form, as `curl -F` does";
-        return RestError::bad_request(format!("{problem}; {advice}"));
+        RestError::bad_request(format!("{problem}; {advice}"))
+    } else {
+        RestError::bad_request(problem)
     }
-    RestError::bad_request(problem)
 }
 
 /// Adds the query string to the parameters, because a bare row has no field for them. It overrides the body.
