@@ -1,10 +1,13 @@
 """A push says what it packs, and `.starlingignore` leaves out what Git would with the same rules.
 
-It stops at secrets, and at tables that Git ignores.
+It stops at secrets, and at tables that Git ignores. A file that the user names is recognised by its content.
 """
 
+import bz2
+import gzip
 import itertools
 import json
+import lzma
 import os
 import random
 import re
@@ -18,7 +21,10 @@ from contextlib import suppress
 from pathlib import Path
 from unittest import mock
 
+import joblib
+import pandas
 import pytest
+from sklearn.linear_model import LinearRegression
 from sum_model import sum_of
 
 from node import Node
@@ -280,6 +286,139 @@ class Packing(Project):
         draw = random.Random(1)
         for _ in range(25):
             self.assert_packed_as_by_git("\n".join(draw.sample(RULES, 4)), FILES)
+
+
+class NamedFiles(unittest.TestCase):
+    ROWS = pandas.DataFrame({"a": [1.0, 2.0, 3.0], "b": [2.0, 1.0, 5.0]})
+    SUM = LinearRegression().fit(ROWS, ROWS.a + ROWS.b)
+
+    def setUp(self):
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-named-files-")))
+        self.files = self.folder / "files"
+        (self.files / "code").mkdir(parents=True)
+        self.rows = self.folder / "rows.csv"
+        self.ROWS.to_csv(self.rows, index=False)
+
+    def archive(self, name="model.tar.gz", inner="."):
+        with tarfile.open(self.folder / name, "w:gz") as archive:
+            archive.add(self.files, inner)
+        return self.folder / name
+
+    def assert_serves(self, model, expected=(3, 3, 8)):
+        status, _, text = node.post(f"/v1/models/{model}:predict", self.ROWS.to_dict("records"))
+        self.assertEqual(status, 200, text)
+        self.assertEqual([round(row["output"], 4) for row in json.loads(text)], list(expected))
+
+    def assert_pushes(self, file, *flags, expected=(3, 3, 8)):
+        model = f"named-{next(NUMBERS)}"
+        node.run("model", "push", model, file, *flags)
+        self.assert_serves(model, expected)
+        return model
+
+    def assert_runs(self, file, expected=(3, 3, 8)):
+        scores = self.folder / f"scores-{next(NUMBERS)}.csv"
+        with mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"):
+            node.run("run", file, "--from", self.rows, "--to", scores)
+        self.assertEqual(list(pandas.read_csv(scores).output.round(4)), list(expected))
+
+    def refusals(self, file):
+        """Yields the errors of a push and of a run."""
+        run = ("run", file, "--from", self.rows, "--to", self.folder / "scores.csv")
+        for command in ("model", "push", "refused", file), run:
+            done = node.attempt(*command)
+            self.assertEqual(done.returncode, 2, done.stderr)
+            self.assertIn(file.name, done.stderr)
+            yield done.stderr
+
+    def test_a_compressed_pickle_with_any_name_is_served(self):
+        joblib.dump(self.SUM, self.folder / "ranker-2.lzma")
+        self.assert_pushes(self.folder / "ranker-2.lzma")
+
+    @pytest.mark.long
+    def test_each_compression_works_with_its_extension_another_and_none(self):
+        for compression, own in {"zlib": "z", "gzip": "gz", "bz2": "bz2", "xz": "xz", "lzma": "lzma"}.items():
+            for name in f"ranker.{own}", "ranker.xz" if own == "gz" else "ranker.gz", "ranker":
+                with self.subTest(compression=compression, name=name):
+                    # Given a path, joblib would choose the compression by its extension.
+                    with open(self.folder / name, "wb") as file:
+                        joblib.dump(self.SUM, file, (compression, 3))
+                    self.assert_pushes(self.folder / name)
+                    self.assert_runs(self.folder / name)
+
+    @pytest.mark.long
+    def test_a_compressed_pickle_takes_golden_samples(self):
+        joblib.dump(self.SUM, self.folder / "ranker.bin", ("gzip", 3))
+        inputs = [{"name": name, "datatype": "FP64", "shape": [1], "data": [2.0]} for name in "ab"]
+        outputs = [{"name": "output", "datatype": "FP64", "shape": [1], "data": [4.0]}]
+        (self.folder / "one.json").write_text(json.dumps({"request": {"inputs": inputs}, "response": {"outputs": outputs}}))
+        self.assert_pushes(self.folder / "ranker.bin", "--golden", self.folder / "one.json")
+
+    @pytest.mark.long
+    def test_an_archive_with_a_pickle_works_like_its_folder(self):
+        joblib.dump(self.SUM, self.files / "model.joblib")
+        for name, inner in ("model.tar.gz", "."), ("download", "model"), ("model.bin", "."):
+            with self.subTest(name):
+                self.assert_pushes(self.archive(name, inner))
+                self.assert_runs(self.folder / name)
+
+        archive = self.folder / "model.tar.gz"
+        model = self.assert_pushes(self.files)
+        self.assertIn("already holds these bytes", node.run("model", "push", model, archive, "--label", "v1"))
+        version = {"artifact": archive, "outputs": {"output": "output"}}
+        node.apply("Model", "applied-archive", {"versions": {"v1": version}, "route": {"v1": "100%"}})
+        self.assert_serves("applied-archive")
+
+    @pytest.mark.long
+    def test_a_release_of_an_archive_inherits_the_sample(self):
+        joblib.dump(self.SUM, self.files / "model.joblib")
+        model = self.assert_pushes(self.archive(), "--sample", self.rows)
+        joblib.dump(LinearRegression().fit(self.ROWS, self.ROWS.a), self.files / "model.joblib")
+        node.run("release", model, self.archive(), "--label", "v2")
+        node.run("model", "pull", model, "--version", "v2", "--to", self.folder / "pulled")
+        with tarfile.open(self.folder / "pulled") as pulled:
+            self.assertIn("sample.csv", pulled.getnames())
+
+    @pytest.mark.long
+    def test_an_archive_with_sagemakers_booster_is_served(self):
+        # The import takes a second.
+        import xgboost
+
+        booster = xgboost.XGBRegressor(n_estimators=2, n_jobs=1).fit(self.ROWS, [3, 3, 8])
+        (self.files / "xgboost-model").write_bytes(booster.get_booster().save_raw())
+        expected = booster.predict(self.ROWS).astype(float).round(4)
+        self.assert_pushes(self.archive(), expected=expected)
+        self.assert_runs(self.archive(), expected)
+
+    def test_an_archive_with_a_handler_is_refused_until_it_is_unpacked_and_changed(self):
+        joblib.dump(self.SUM, self.files / "model.joblib")
+        (self.files / "code/inference.py").write_text("def predict_fn(rows, model):\n    return model.predict(rows)\n")
+        for error in self.refusals(self.archive()):
+            self.assertRegex(
+                error, "unpack it .* would not use code/inference.py.* docs/guides/deploy/other-servers.md"
+            )
+        (self.files / ".starlingignore").write_text("code/inference.py\n")
+        node.run("model", "push", "without-handler", self.files, "--no-wait")
+
+    def test_an_archive_with_a_secret_is_refused(self):
+        (self.files / "model.py").write_text(MODEL)
+        (self.files / ".env").write_text("made up")
+        error = node.attempt("model", "push", "refused", self.archive()).stderr
+        self.assertRegex(error, r"model.tar.gz .*\.env may hold secrets.\nAdd these lines to \.starlingignore")
+
+    def test_a_truncated_archive_is_refused(self):
+        (self.files / "weights").write_bytes(random.Random(1).randbytes(100_000))
+        archive = self.archive()
+        complete = archive.read_bytes()
+        for size in len(complete) - 4, len(complete) // 2:
+            archive.write_bytes(complete[:size])
+            for error in self.refusals(archive):
+                self.assertIn("model.tar.gz cannot be unpacked", error)
+
+    def test_a_compressed_table_is_refused(self):
+        for name, library in {"rows.csv.gz": gzip, "rows.gz": gzip, "rows.csv.bz2": bz2, "rows.csv.xz": lzma}.items():
+            (self.folder / name).write_bytes(library.compress(self.rows.read_bytes()))
+            for error in self.refusals(self.folder / name):
+                self.assertRegex(error, "not an ONNX model: it is compressed by")
 
 
 if __name__ == "__main__":

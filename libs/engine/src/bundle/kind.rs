@@ -7,7 +7,10 @@ use starling_domain::Signature;
 use starling_trees::TreeError;
 
 use super::python_form::PythonModelFormat;
-use super::{BundleError, ChainPart, chain_parts, files_in, files_with_extension, is_bundle, text_files};
+use super::{
+    BundleError, ChainPart, chain_parts, files_in, files_with_extension, is_bundle, is_compressed_bundle,
+    text_files,
+};
 use crate::native::{self, compiled_file::is_compiled_file};
 use crate::remote::REMOTE_FILE;
 
@@ -42,7 +45,7 @@ impl ModelKind {
     /// # Errors
     /// The path cannot be read, or is a bundle, which must be unpacked first.
     pub fn new(path: &Path) -> Result<Self, BundleError> {
-        if path.is_file() && is_bundle(path)? {
+        if path.is_file() && (is_bundle(path)? || is_compressed_bundle(path)) {
             return Err(BundleError::NoModel("the model is packed; unpack it first".to_owned()));
         }
         let parts = chain_parts(path)?;

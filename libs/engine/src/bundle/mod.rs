@@ -64,7 +64,7 @@ pub(crate) use text_files::{
     ADAPTER_CONFIG, ADDED_TOKENS, CONFIG, MODULES, OPTIONS, PIPELINE_CONFIG, SETFIT_FILES, SPECIAL_TOKENS,
     TOKENIZER, TOKENIZER_CONFIG, TRANSFORMER_CONFIG, TextFiles, VOCABULARY, WEIGHTS,
 };
-pub use unpack::{is_bundle, is_unpacked_in, unpack};
+pub use unpack::{is_bundle, is_compressed_bundle, is_unpacked_in, unpack};
 
 /// Name of the model in every bundle that is packed here.
 const MODEL: &str = "model.onnx";

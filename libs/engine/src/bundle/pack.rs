@@ -9,7 +9,10 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 use tempfile::NamedTempFile;
 
-use super::python_form::{is_compressed_pickle, is_compressed_without_ending, require_sample};
+use super::python_form::{
+    COMPRESSED_PICKLE, has_compressed_pickle, is_compressed_pickle, is_compressed_without_ending,
+    require_sample,
+};
 use super::text_files::has_text_config;
 use super::{
     BundleError, CODE, ENTRY_OPTION, ExcludedFolder, FolderKind, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX,
@@ -110,7 +113,14 @@ impl Contents {
                 (path.join(CODE), members, own_golden)
             }
             ModelKind::Python | ModelKind::Trees | ModelKind::Remote | ModelKind::Chain { .. } => {
-                let name = utf8_name(path.file_name().map(Path::new).unwrap_or(path))?;
+                // A node finds a compressed pickle with another extension only in a folder without subfolders.
+                let is_found =
+                    is_compressed_pickle(path) || golden.is_empty() && is_compressed_without_ending(path);
+                let name = if !is_found && has_compressed_pickle(path) {
+                    COMPRESSED_PICKLE.to_owned()
+                } else {
+                    utf8_name(path.file_name().map(Path::new).unwrap_or(path))?
+                };
                 (path.to_owned(), BTreeMap::from([(name, path.to_owned())]), Vec::new())
             }
         };

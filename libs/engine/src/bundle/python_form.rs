@@ -9,6 +9,7 @@ use super::foreign_format::{HEAD_BYTES, is_pickle_with_tensor, is_pytorch};
 use super::options::read_option;
 use super::steps::{self, ListedStep, Step};
 use super::text_files::is_text_model;
+use super::unpack::gzip_head;
 use super::zip_names::zip_names;
 use super::{
     BundleError, CODE, IGNORE_FILE, IgnoreRules, MODEL, compiled_file_at, files_in, files_with_extension,
@@ -28,6 +29,11 @@ pub(super) const CODE_BYTES_MAX: u64 = 1 << 20;
 const COMPRESSIONS: [&str; 5] = ["gz", "bz2", "xz", "lzma", "lz4"];
 /// The first bytes of each of [`COMPRESSIONS`].
 const COMPRESSED_STARTS: [&[u8]; 5] = [b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x5d\0\0", b"\x04\x22\x4d\x18"];
+/// File extensions of archives, graphs and tables, which are no pickles when they are compressed.
+const OTHER_CONTENTS: [&str; 12] =
+    ["tar", "tgz", "tbz2", "txz", "onnx", "csv", "tsv", "txt", "json", "jsonl", "ndjson", "parquet"];
+/// Every node finds a pickle by this name. Joblib reads the compression from the first bytes, so it need not be gzip.
+pub(super) const COMPRESSED_PICKLE: &str = "model.joblib.gz";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PythonModelFormat {
@@ -208,10 +214,27 @@ pub(super) fn library_of_any(file: &Path) -> Result<Option<Library>, BundleError
 
 /// Like [`library_of_any`], for a file that the user has named. Joblib's compression does not depend on the name.
 fn library_of_named(file: &Path) -> Result<Option<Library>, BundleError> {
-    Ok(library_of_any(file)?.or_else(|| is_compressed_without_ending(file).then_some(Library::Joblib)))
+    let is_pickle = || is_compressed_without_ending(file) || has_compressed_pickle(file);
+    Ok(library_of_any(file)?.or_else(|| is_pickle().then_some(Library::Joblib)))
 }
 
-/// Like [`library_of_named`], and also takes a name such as `churn.lzma`, by which joblib chooses a compression.
+/// Whether the file is compressed, and its content is a pickle. Only gzip can be decoded here, so any other
+/// compression counts unless the name indicates other content.
+pub(super) fn has_compressed_pickle(file: &Path) -> bool {
+    match head(file, HEAD_BYTES as u64).as_deref() {
+        Ok([0x1f, 0x8b, ..]) => matches!(gzip_head(file).as_deref(), Some([0x80, 2..=5, ..])),
+        Ok(head) if is_compressed(head) => {
+            !ends_in(file, &OTHER_CONTENTS) && !ends_in(&file.with_extension(""), &OTHER_CONTENTS)
+        }
+        _ => false,
+    }
+}
+
+fn is_compressed(head: &[u8]) -> bool {
+    COMPRESSED_STARTS.iter().any(|start| head.starts_with(start))
+}
+
+/// Like [`library_of_named`], and also takes any file with a name such as `churn.gz`, as stored versions may need.
 pub(super) fn library_of_step(file: &Path) -> Result<Option<Library>, BundleError> {
     let is_pickle = ends_in(file, &COMPRESSIONS) && !ends_in(&file.with_extension(""), &["tar", "onnx"]);
     Ok(library_of_named(file)?.or_else(|| is_pickle.then_some(Library::Joblib)))
@@ -220,10 +243,9 @@ pub(super) fn library_of_step(file: &Path) -> Result<Option<Library>, BundleErro
 /// Whether the file is compressed, although its name is not that of an archive or of a compressed file.
 pub(super) fn is_compressed_without_ending(file: &Path) -> bool {
     let ending = file.extension().and_then(|ending| ending.to_str());
-    let is_compressed = |head: Vec<u8>| COMPRESSED_STARTS.iter().any(|start| head.starts_with(start));
     ending
         .is_some_and(|it| !COMPRESSIONS.contains(&it) && !["tar", "tgz", "tbz2", "txz", "onnx"].contains(&it))
-        && head(file, HEAD_BYTES as u64).is_ok_and(is_compressed)
+        && head(file, HEAD_BYTES as u64).is_ok_and(|head| is_compressed(&head))
 }
 
 fn library_of(file: &Path) -> Result<Option<Library>, BundleError> {

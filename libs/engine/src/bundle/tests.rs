@@ -161,6 +161,44 @@ fn a_file_of_a_library_keeps_its_name_when_packed_with_samples() {
     assert_eq!(PythonModelFormat::new(target.path()).unwrap(), Some(expected));
 }
 
+fn gzip(content: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    io::Write::write_all(&mut encoder, content).unwrap();
+    encoder.finish().unwrap()
+}
+
+#[test]
+fn a_compressed_pickle_is_packed_under_a_name_that_nodes_find() {
+    let pickle = gzip(PICKLE);
+    for (name, content, expected) in [
+        ("ranker-2.lzma", b"\x5d\0\0\x80\0".as_slice(), "model.joblib.gz"),
+        ("ranker", b"BZh91AY".as_slice(), "model.joblib.gz"),
+        ("model.tar.gz", pickle.as_slice(), "model.joblib.gz"),
+        ("ranker.pkl.xz", b"\xfd7zXZ\0".as_slice(), "ranker.pkl.xz"),
+        ("ranker.bin", pickle.as_slice(), "ranker.bin"),
+    ] {
+        let folder = project_with(&[(name, content)]);
+        let contents = Contents::new(&folder.path().join(name), &[]).unwrap();
+        assert_eq!(Vec::from_iter(contents.files().keys()), [expected], "{name}");
+        assert_eq!(contents.single_file(), None, "{name}");
+    }
+}
+
+#[test]
+fn compressed_tables_and_archives_are_no_pickles() {
+    let table = gzip(b"age,income\n7,0\n");
+    for (name, content) in
+        [("rows.gz", table.as_slice()), ("rows.csv.bz2", b"BZh91AY"), ("model.tar.xz", b"\xfd7zXZ\0")]
+    {
+        let folder = project_with(&[(name, content)]);
+        let reason = refusal(Contents::new(&folder.path().join(name), &[]));
+        assert!(reason.ends_with("unpack it first"), "{name}: {reason}");
+        assert!(!is_compressed_bundle(&folder.path().join(name)), "{name}");
+    }
+    let folder = project_with(&[("model.bin", gzip(&packed(&external_folder(), &[])).as_slice())]);
+    assert!(is_compressed_bundle(&folder.path().join("model.bin")));
+}
+
 #[test]
 fn a_self_contained_file_stays_a_file_unless_samples_are_added() {
     let sample = tempfile::NamedTempFile::new().unwrap();

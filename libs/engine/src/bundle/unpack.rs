@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, Read};
 use std::path::Path;
 
+use flate2::read::MultiGzDecoder;
 use tar::EntryType;
 
 use super::{BundleError, MEMBERS_MAX, inner_path};
@@ -23,6 +24,23 @@ pub fn is_bundle(file: &Path) -> Result<bool, BundleError> {
     let head_bytes = (MAGIC_OFFSET + MAGIC.len()) as u64;
     opened.take(head_bytes).read_to_end(&mut head).map_err(|error| BundleError::io(file, error))?;
     Ok(head.get(MAGIC_OFFSET..) == Some(MAGIC))
+}
+
+/// Whether a file is a tar that is compressed by gzip, whatever its name is. Blocking.
+pub fn is_compressed_bundle(file: &Path) -> bool {
+    gzip_head(file).is_some_and(|head| head.get(MAGIC_OFFSET..) == Some(MAGIC))
+}
+
+/// The first bytes of a gzip file's content, up to the end of a tar's magic. `None` if they cannot be read.
+pub(super) fn gzip_head(file: &Path) -> Option<Vec<u8>> {
+    // Reading from a pipe would consume its bytes.
+    if !file.is_file() {
+        return None;
+    }
+    let mut head = Vec::new();
+    let content = MultiGzDecoder::new(File::open(file).ok()?);
+    content.take((MAGIC_OFFSET + MAGIC.len()) as u64).read_to_end(&mut head).ok()?;
+    Some(head)
 }
 
 /// Writes the members of a tar into an empty folder, and syncs them. They need no more space than the tar

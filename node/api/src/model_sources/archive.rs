@@ -1,4 +1,4 @@
-//! Unpacks a fetched `model.tar.gz`, which is how SageMaker and many pipelines store a model.
+//! Unpacks a `model.tar.gz`, which is how SageMaker and many pipelines store a model.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -18,7 +18,7 @@ const CHUNK_BYTES: u64 = 64 << 20;
 pub fn unpack_compressed(fetched: &Path, scratch: &Path) -> Result<PathBuf, SourceError> {
     let archive = only_entry(fetched).unwrap_or_else(|| fetched.to_owned());
     let name = archive.file_name().unwrap_or_default().to_string_lossy();
-    if !archive.is_file() || !(name.ends_with(".tar.gz") || name.ends_with(".tgz")) {
+    if !bundle::is_compressed_bundle(&archive) {
         return Ok(fetched.to_owned());
     }
     let refused = |reason: String| SourceError::Refused(format!("{name} cannot be unpacked: {reason}"));

@@ -16,6 +16,7 @@ use starling_engine::{SAMPLE_TABLES, prediction_tables};
 use starling_proto::admin::Origin;
 use tempfile::{NamedTempFile, TempDir};
 
+use super::local_archive::LocalArchive;
 use super::{nested_model, packed_files, private_files};
 use crate::CliError;
 use crate::arguments::text_input;
@@ -37,6 +38,8 @@ pub struct LocalArtifact {
     pub origin: Option<Origin>,
     /// Whether the version is to inherit nothing from the live one.
     pub default_settings: bool,
+    /// The archive into whose temporary folder `source` points.
+    archive: Option<Arc<LocalArchive>>,
     // These two are held only so that the temporary files that `source` reads are not deleted.
     _options_file: Option<Arc<NamedTempFile>>,
     _folder: Option<Arc<TempDir>>,
@@ -74,8 +77,8 @@ impl DeclaredKind {
 }
 
 impl LocalArtifact {
-    /// `path` is a model file, a folder with a model, or a tar of such a folder. `golden` are test inputs with
-    /// their expected outputs. Reads everything once, for digest and size.
+    /// `path` is a model file, a folder with a model, or a tar of such a folder, perhaps compressed. `golden` are test
+    /// inputs with their expected outputs. Reads everything once, for digest and size.
     pub fn read(path: &Path, golden: &[PathBuf]) -> Result<Self, CliError> {
         Self::with_sample(path, golden, None)
     }
@@ -126,6 +129,11 @@ impl LocalArtifact {
         sample: Option<&Path>,
         declared: DeclaredKind,
     ) -> Result<Self, CliError> {
+        if let Some(archive) = LocalArchive::unpack(path)? {
+            let read = Self::read_as(&archive.folder, golden, sample, declared);
+            let artifact = read.map_err(|error| archive.name_in(error))?;
+            return Ok(Self { archive: Some(Arc::new(archive)), ..artifact });
+        }
         if declared == DeclaredKind::Text && sample.is_none() {
             let contents = Contents::from_text_model(path, golden);
             let contents =
@@ -196,6 +204,7 @@ impl LocalArtifact {
 
         Ok(Self {
             choice: self.choice,
+            archive: self.archive,
             _options_file: Some(Arc::new(file)),
             ..Self::new(Source::Bundle(contents))?
         })
@@ -248,6 +257,7 @@ impl LocalArtifact {
             choice: None,
             origin: None,
             default_settings: false,
+            archive: None,
             _options_file: None,
             _folder: None,
         }
@@ -276,14 +286,24 @@ impl LocalArtifact {
     /// Refuses a folder with a part of the model that would not run. Blocks the thread.
     pub fn check_parts(&self) -> Result<(), CliError> {
         let Source::Bundle(contents) = &self.source else { return Ok(()) };
-        contents.check_parts(self.choice.is_none()).map_err(|error| CliError::Local(error.to_string()))
+        let checked = contents.check_parts(self.choice.is_none());
+        checked.map_err(|error| self.name_archive(CliError::Local(error.to_string())))
+    }
+
+    fn name_archive(&self, error: CliError) -> CliError {
+        match &self.archive {
+            Some(archive) => archive.name_in(error),
+            None => error,
+        }
     }
 
     /// Refuses a local folder with secrets, or with tables that Git ignores. Blocks the thread.
     pub fn check_private_files(&self) -> Result<(), CliError> {
         match &self.source {
             // A downloaded source has no folder to which the user could add rules.
-            Source::Bundle(contents) if self.origin.is_none() => private_files::check_contents(contents),
+            Source::Bundle(contents) if self.origin.is_none() => {
+                private_files::check_contents(contents).map_err(|error| self.name_archive(error))
+            }
             _ => Ok(()),
         }
     }

@@ -4,6 +4,7 @@ pub(crate) mod artifact;
 #[cfg(feature = "tables")]
 mod bucket_reader;
 pub(crate) mod check_files;
+pub(crate) mod local_archive;
 pub(crate) mod nested_model;
 mod packed_files;
 mod private_files;

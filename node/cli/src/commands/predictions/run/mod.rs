@@ -90,7 +90,9 @@ pub fn run(server: &str, mut args: RunArgs) -> Result<(), CliError> {
         .map_err(|error| CliError::Local(format!("cannot start: {error}")))?;
 
     // Options and steps are packed with the model into a tar, as for a push, but without samples.
-    if !args.options.is_empty() || steps.is_some() || bundle::needs_entry(Path::new(&args.model)) {
+    let path = Path::new(&args.model);
+    let needs_packing = bundle::needs_entry(path) || bundle::is_compressed_bundle(path);
+    if !args.options.is_empty() || steps.is_some() || needs_packing {
         let model = match steps {
             Some(steps) => runtime.block_on(steps.gather(args.trust_code))?,
             None => LocalCopy::at(Path::new(&args.model)),

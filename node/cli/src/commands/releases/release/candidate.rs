@@ -23,6 +23,7 @@ use tonic::{Code, Status};
 use super::ReleaseArgs;
 use crate::commands::models::{compile, model, pull};
 use crate::packing::artifact::{DeclaredKind, LocalArtifact, class_with_sample};
+use crate::packing::local_archive::LocalArchive;
 use crate::packing::push_from::{self, LocalCopy};
 use crate::{CliError, output};
 
@@ -197,12 +198,11 @@ impl CandidateBuilder<'_> {
             return Ok((files, InheritedFiles::default()));
         }
 
-        let has_own_sample =
-            || SAMPLE_TABLES.iter().chain(&["sample.json"]).any(|it| copy.path.join(it).exists());
-        let takes_sample = ModelKind::new(&copy.path).is_ok_and(ModelKind::needs_python)
-            && (copy.steps.is_some()
-                || copy.path.is_file()
-                || has_saved_model(&copy.path) && !has_own_sample());
+        let archive = LocalArchive::unpack(&copy.path)?;
+        let path = archive.as_ref().map_or(&copy.path, |archive| &archive.folder);
+        let has_own_sample = || SAMPLE_TABLES.iter().chain(&["sample.json"]).any(|it| path.join(it).exists());
+        let takes_sample = ModelKind::new(path).is_ok_and(ModelKind::needs_python)
+            && (copy.steps.is_some() || path.is_file() || has_saved_model(path) && !has_own_sample());
         let sample = if takes_sample && self.version.sample.is_none() {
             sample.map(|name| self.folder.join(name))
         } else {
