@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use serde_json::Value;
-use starling_chaos::admin::Admin;
+use starling_chaos::admin::{Admin, channel};
 use starling_chaos::cluster::{ClusterConfig, START_LIMIT, TestCluster};
 use starling_chaos::digits::{self, MODEL};
 use starling_chaos::load::{ImageOrder, Load, LoadConfig, LoadStats};
@@ -14,6 +14,7 @@ use starling_chaos::process::run_to_end;
 use starling_chaos::scenarios::{SETTLE_LIMIT, wait_for_responses};
 use starling_chaos::wait::{self, HANG_LIMIT};
 use starling_proto::admin as wire;
+use starling_proto::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 
 use crate::site;
 
@@ -137,6 +138,32 @@ async fn the_traffic_of_a_shadow_on_all_nodes_is_compared_counted_and_reported()
     ] {
         assert!(metrics.contains(series), "no {series} in\n{metrics}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_request_that_names_a_version_without_traffic_is_not_copied() -> Result<()> {
+    let site = site()?;
+    let mut cluster = TestCluster::start(&site, ClusterConfig::patient(), 1).await?;
+    cluster.serve_digits("v1", &site.digits_v1()).await?;
+    cluster.add_version(MODEL, "same", &site.digits_v1(), 1).await?;
+    cluster.add_version(MODEL, "older", &site.digits("wrong"), 1).await?;
+    cluster.admin()?.set_shadows(MODEL, vec![shadow("same")]).await?;
+
+    // The requests for `older` are first, so their copies would be counted before the others.
+    let mut client = GrpcInferenceServiceClient::new(channel(&cluster.nodes()[0].grpc())?);
+    let images = digits::read(&site.models)?;
+    for (version, count) in [("older", 25), ("v1", 10), ("", 10)] {
+        for image in images.iter().take(count) {
+            let mut request = image.request();
+            request.model_version = version.to_owned();
+            client.model_infer(request).await?;
+        }
+    }
+
+    let finished = |found: &wire::ShadowTraffic| found.compared + found.dropped.values().sum::<u64>();
+    let found = counts(&mut cluster, "same", "20 finished copies", |found| finished(found) >= 20).await?;
+    assert_eq!((found.copies, found.agreed, found.errors), (20, found.compared, 0), "{found:?}");
     Ok(())
 }
 

@@ -486,9 +486,7 @@ class Callers(unittest.TestCase):
         commands = [
             [models if word == "models" else word for word in shlex.split(line)[1:]] for line in block.splitlines()
         ]
-        calls = [
-            (path, it) for path, it in CALLS if path.split("/")[0] in os.listdir(models) and path != "slope/versions/2"
-        ]
+        calls = [(path, it) for path, it in CALLS if path.split("/")[0] in os.listdir(models)]
 
         self.assertIn("kind: Model", target.run(*commands[0]))
         target.run(*commands[1], limit_seconds=10 * HANG_SECONDS)
@@ -525,6 +523,26 @@ class Callers(unittest.TestCase):
         self.assertNotRegex(target.run("get", "routes"), r"mlserver-\S+ +100%")
         for path, request in calls:
             self.assert_same(path, request, server=target)
+
+    def test_a_shadow_ignores_requests_for_an_older_version(self):
+        target = start_node()
+        import_into(target, "slope", "--shadow-of", f"http://{old.rest}", "--grpc-port", old.grpc.split(":")[1])
+        request = one("x", ROWS)
+        self.assertNotEqual(seen(ask(old, "slope/versions/2", request)), seen(ask(old, "slope", request)))
+
+        # The older version is first, so its copies would be counted before the others.
+        for path in "slope/versions/2", "slope/versions/10", "slope":
+            for transport in EVERY_TRANSPORT:
+                self.assert_same(path, request, transport, target)
+
+        def finished():
+            traffic = json.loads(target.run("get", "routes", "slope", "-o", "json"))[0]["shadow_traffic"]
+            return sum(it["compared"] + sum(it["dropped"].values()) for it in traffic)
+
+        eventually("the copies are counted", lambda: finished() >= 2 * len(EVERY_TRANSPORT))
+        self.assertEqual(finished(), 2 * len(EVERY_TRANSPORT))
+        counts = shadow_counts(target, "slope")
+        self.assertEqual((counts["agreed"], counts["declined"]), (counts["compared"], 0))
 
     def test_grpc_needs_the_port_of_the_running_server(self):
         target = start_node()

@@ -126,8 +126,8 @@ impl Shadowing {
     }
 
     /// Saves the parts of a request that its shadows need, before it is answered. `None` if the request has
-    /// no shadows or there is no capacity for a copy. A version gets no copy of a request that it answers
-    /// itself.
+    /// no shadows, names a version without weight, or there is no capacity for a copy. A version gets no copy of
+    /// a request that it answers itself.
     pub(super) fn begin(
         &self,
         request: &ModelInferRequest,
@@ -137,6 +137,12 @@ impl Shadowing {
         skipped_shadows: &[SkippedShadow],
     ) -> Option<Box<PendingCopies>> {
         if routed.model.shadows.is_empty() {
+            return None;
+        }
+        // A shadow is a candidate for the route's traffic, so a difference from any other version means nothing.
+        let names_version_without_traffic =
+            !request.model_version.is_empty() && routed.version.propensity == 0.0;
+        if names_version_without_traffic {
             return None;
         }
 
