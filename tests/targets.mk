@@ -29,7 +29,7 @@ OUTSIDE_PARTS := all-cases deploy fuzz matrices networks newest scenarios seeds 
 NEEDS_all-cases := packages-outside
 NEEDS_matrices := packages-outside packages-pandas3
 NEEDS_networks := packages-outside packages-keras packages-gpu-wheel
-NEEDS_servers := packages-outside packages-triton packages-bentoml packages-mlserver packages-mlserver-runtimes
+NEEDS_servers := packages-outside packages-triton packages-bentoml packages-litserve packages-mlserver packages-mlserver-runtimes
 NEEDS_services := packages-outside packages-airflow packages-feast packages-notebook packages-openapi $(OTELCOL) $(ACTIONLINT) \
     $(PGVECTOR)/bin/postgres $(OAUTH2_PROXY)
 needs_of = build test-setup $(foreach part,$(1),$(NEEDS_$(part)))

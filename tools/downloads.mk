@@ -52,6 +52,8 @@ PACKAGES_triton := --no-deps --requirement bench/rival/requirements.txt
 PACKAGES_mlserver := mlserver==1.7.1 uvloop==0.21.0 httptools==0.9.0 numpy==2.4.6 pandas==2.3.3
 PACKAGES_mlserver-runtimes := --no-deps $(foreach name,sklearn xgboost lightgbm catboost mlflow,mlserver-$(name)==1.7.1)
 PACKAGES_bentoml := bentoml==1.4.40 uvloop==0.24.0 httptools==0.9.0 numpy==2.4.6
+# Its other dependencies are among those of the tests.
+PACKAGES_litserve := --no-deps litserve==0.2.19 pyzmq==27.3.0
 PACKAGES_redis := redis==8.1.0 hiredis==3.5.0
 PACKAGES_onnxmltools := --no-deps onnxmltools==1.16.0
 

@@ -12,6 +12,7 @@ from unittest import mock
 
 import pandas
 import pytest
+import requests
 import warm_python
 from guides import (
     GUIDES,
@@ -25,11 +26,13 @@ from guides import (
     run_recipe,
 )
 from manual import PageTest, first_missing_line
+from moved_services import SERVICES, MovedServiceTest, post
+from original_handlers import HANDLERS
 from sampling import not_in_sample
 from scoring_service import ScoringService
 from stores import Kafka
 
-from node import BINARY, ROOT, Node, eventually
+from node import BINARY, HANG_SECONDS, ROOT, Node, eventually
 
 
 class ReadmeTest(unittest.TestCase):
@@ -74,6 +77,43 @@ class ExistingServiceGuideTest(GuideTest):
     def test_the_canary_starts(self):
         self.run_first_example("release/existing-service", Example())
         self.assertIn("legacy -> v1, running", self.shell("starling rollout status retention-v1"))
+
+
+@pytest.mark.long
+class OtherServersGuideTest(MovedServiceTest):
+    def test_callers_keep_their_urls_and_bodies(self):
+        urls = {}
+        for heading, handler in HANDLERS.items():
+            with self.subTest(heading):
+                urls[heading] = self.assert_moves(heading, handler(self.folder).respond)[0]
+
+        url = urls["Flask"]
+        [body] = SERVICES["Flask"].bodies(self.rows[:1])
+        with self.subTest("the query string arrives"):
+            self.assertRegex(post(f"{url}?timeout=soon", body).json()["error"], "timeout")
+        with self.subTest("the caller's credentials are removed"):
+            token = self.shell("starling token create reader --role viewer 2>/dev/null").strip()
+            headers = {"Authorization": f"Bearer {token}"}
+            direct = self.with_real_addresses("http://localhost:8000/v1/models/churn-flask:predict")
+            responses = [requests.post(it, json=body, headers=headers, timeout=HANG_SECONDS) for it in (direct, url)]
+            self.assertEqual([response.status_code for response in responses], [403, 200])
+        with self.subTest("a further key needs the complete body as the row"):
+            body["threshold"] = 0.0
+            self.assertEqual(post(url, body).status_code, 400)
+            (self.folder / "flask/model.py").write_text(WITH_THRESHOLD)
+            self.shell("starling model push with-threshold flask/")
+            self.assertEqual(post(self.keep_url("/predict", "with-threshold"), body).json(), {"prediction": True})
+
+
+WITH_THRESHOLD = """
+import joblib, pandas
+
+pipeline = joblib.load("churn.joblib")
+sample = {"features": {"tenure": 3.0, "monthly_charges": 95.0, "support_calls": 4.0}, "threshold": 0.5}
+
+def predict_row(body):
+    return {"prediction": bool(pipeline.predict_proba(pandas.DataFrame([body["features"]]))[0, 1] > body["threshold"])}
+"""
 
 
 class QualityGuideTest(GuideTest):
@@ -162,6 +202,7 @@ GUIDES_NOT_RUN = {
     "deploy/kafka": "needs Kafka and its command-line tools",
     "deploy/mlflow": "needs an MLflow server",
     "deploy/networks": "needs PyTorch; tests/outside/networks/test_networks.py runs its examples",
+    "deploy/other-servers": "OtherServersGuideTest runs every section",
     "deploy/pgvector": "needs PostgreSQL and the Hugging Face Hub; tests/outside/services/test_pgvector.py follows it",
     "deploy/plain-json": "PlainJsonGuideTest follows the whole page",
     "deploy/python-client": "shows Python without commands; test_client.py makes its calls",

@@ -68,7 +68,10 @@ class SetUp(unittest.TestCase):
     def test_an_outside_part_or_suite_fetches_only_its_own_packages(self):
         for arguments, packages in [
             ("test-outside PART=scenarios", set()),
-            ("test-outside PART=servers", {"outside", "triton", "bentoml", "mlserver", "mlserver-runtimes"}),
+            (
+                "test-outside PART=servers",
+                {"outside", "triton", "bentoml", "litserve", "mlserver", "mlserver-runtimes"},
+            ),
             ("check P=outside/test_random_functions", {"outside", "pandas3"}),
             ("check P=test_random_functions", {"outside", "pandas3"}),
             ("check P=outside/test_native", {"outside"}),

@@ -6,7 +6,6 @@ No Ingress controller runs here, so nginx gets the TLS settings of the manifest.
 import json
 import os
 import re
-import socket
 import ssl
 import subprocess
 import sys
@@ -22,12 +21,12 @@ import pandas as pd
 import pytest
 import yaml
 from ports import free_port
+from proxy import start_nginx
 from sklearn.linear_model import LogisticRegression
 from sum_model import sum_of
 
-from node import BINARY, HANG_SECONDS, ROOT, Node, eventually
+from node import BINARY, HANG_SECONDS, ROOT, Node
 
-NGINX = os.environ.get("NGINX", "nginx")
 CUSTOMERS = pd.DataFrame({"tenure": [1.0, 4, 30, 60], "monthly_charges": [90.0, 80, 40, 20], "support_calls": 3.0})
 
 
@@ -35,11 +34,6 @@ def code_blocks(guide: str, heading: str, language: str) -> list[str]:
     page = (ROOT / f"docs/guides/operate/{guide}.md").read_text()
     section = page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
-
-
-def listens(port: int) -> bool:
-    with socket.socket() as connection:
-        return connection.connect_ex(("127.0.0.1", port)) == 0
 
 
 @pytest.mark.long
@@ -135,36 +129,17 @@ class SecuredGuidesTest(unittest.TestCase):
 
     def start_nginx(self, upstream: str, server_name: str) -> int:
         """Returns the port of a proxy that checks the certificate against `cluster.pem` and this name."""
-        folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="starling-nginx-")))
-        folder.chmod(0o755)
-        port = free_port()
-        parts = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-        (folder / "nginx.conf").write_text(f"""
-            daemon off;
-            pid {folder}/pid;
-            events {{}}
-            http {{
-                access_log off;
-                {" ".join(f"{part}_temp_path {folder}/{part};" for part in parts)}
-                server {{
-                    listen 127.0.0.1:{port};
-                    location / {{
-                        proxy_pass {upstream};
-                        proxy_set_header Host $http_host;
-                        proxy_ssl_verify on;
-                        proxy_ssl_trusted_certificate {self.folder}/cluster.pem;
-                        proxy_ssl_server_name on;
-                        proxy_ssl_name {server_name};
-                    }}
-                }}
+        location = f"""
+            location / {{
+                proxy_pass {upstream};
+                proxy_set_header Host $http_host;
+                proxy_ssl_verify on;
+                proxy_ssl_trusted_certificate {self.folder}/cluster.pem;
+                proxy_ssl_server_name on;
+                proxy_ssl_name {server_name};
             }}
-        """)
-        # nginx would read a list of sockets from the variable NGINX.
-        nginx = subprocess.Popen([NGINX, "-e", "stderr", "-c", folder / "nginx.conf"], env={})
-        self.addCleanup(nginx.wait)
-        self.addCleanup(nginx.terminate)
-        eventually("nginx listens", lambda: listens(port))
-        return port
+        """
+        return start_nginx(self, location)
 
 
 if __name__ == "__main__":

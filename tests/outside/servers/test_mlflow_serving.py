@@ -1,5 +1,6 @@
 """The same bodies get equal answers from a real `mlflow models serve` and from `/v1/models/M/invocations`."""
 
+import csv
 import json
 import os
 import signal
@@ -15,6 +16,7 @@ import numpy as np
 import pandas as pd
 import requests
 from mlflow.models import infer_signature
+from moved_services import post, rounded
 from ports import free_port
 from sklearn.linear_model import LinearRegression, LogisticRegression
 
@@ -52,13 +54,12 @@ def table_bodies(table):
     ]
 
 
-def rounded(value):
-    if isinstance(value, dict):
-        return {key: rounded(part) for key, part in value.items()}
-    if isinstance(value, list):
-        return [rounded(part) for part in value]
-    # Keeps 1, 1.0 and true apart.
-    return (type(value).__name__, round(value, 9) if isinstance(value, float) else value)
+def csv_bodies(table):
+    return [
+        table.to_csv(index=False),
+        table[:1].to_csv(index=False),
+        table[table.columns[::-1]].to_csv(index=False, lineterminator="\r\n", quoting=csv.QUOTE_NONNUMERIC),
+    ]
 
 
 class SameAnswers(unittest.TestCase):
@@ -89,13 +90,13 @@ class SameAnswers(unittest.TestCase):
         return url
 
     def compare(self, name, bodies, bad_bodies=()):
-        """The model was saved in a folder with this name."""
+        """The model was saved in a folder with this name. A body that is a string is sent as CSV."""
         urls = [self.serve_with_mlflow(folder / name), f"http://{node.rest}/v1/models/{name}"]
         node.run("model", "push", name, folder / name, limit_seconds=300)
         self.assertTrue(requests.get(f"{urls[1]}/ping", timeout=HANG_SECONDS).ok)
         for body in [*bodies, *bad_bodies]:
             with self.subTest(json.dumps(body)):
-                theirs, ours = (requests.post(f"{url}/invocations", json=body, timeout=HANG_SECONDS) for url in urls)
+                theirs, ours = (post(f"{url}/invocations", body) for url in urls)
                 status = 400 if body in bad_bodies else 200
                 self.assertEqual((theirs.status_code, ours.status_code), (status, status), theirs.text + ours.text)
                 if status == 200:
@@ -119,12 +120,14 @@ class SameAnswers(unittest.TestCase):
     def test_a_classifier_returns_its_labels(self):
         self.save_sklearn("classifier", LogisticRegression().fit(TABLE, ["stay", "go", "stay", "go"]), TABLE)
         bad = [{"dataframe_records": [{"age": 1}]}, {"dataframe_records": [{"age": 1, "income": "much"}]}]
-        self.compare("classifier", table_bodies(TABLE), bad)
+        bad += ["age\n1\n", "age,income\n1,much\n"]
+        self.compare("classifier", [*table_bodies(TABLE), *csv_bodies(TABLE), TABLE.to_csv()], bad)
 
     def test_a_model_of_a_matrix_takes_lists(self):
         self.save_sklearn("matrix", LinearRegression().fit(MATRIX, MATRIX[:, ::-1] * 2), MATRIX)
         rows = MATRIX.tolist()
         bodies = [{"inputs": rows}, {"instances": rows}, {"inputs": rows[:1]}, {"dataframe_split": {"data": rows}}]
+        bodies.append(pd.DataFrame(MATRIX).to_csv(index=False))
         self.compare("matrix", bodies, [{"inputs": [[1.0, 2.0, 3.0]]}])
 
     def test_a_table_of_mixed_types_with_params_returns_records_even_of_one_column(self):
@@ -136,6 +139,8 @@ class SameAnswers(unittest.TestCase):
         records = PEOPLE.to_dict("records")
         bodies = [
             *table_bodies(PEOPLE),
+            *csv_bodies(PEOPLE),
+            PEOPLE.assign(income=[1.5, None, 3.0, None]).to_csv(index=False),
             {"dataframe_records": records, "params": {"scale": 0.5, "plans": ["free", "trial"]}},
             {"dataframe_records": [records[0], {**records[1], "income": None}]},
         ]

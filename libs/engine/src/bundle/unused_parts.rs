@@ -101,7 +101,10 @@ fn refusal(part: Part, names: &[&str], steps: &str) -> String {
     let listed = names.join(", ");
     let as_steps = names.join(",");
     let (what, remedy) = match part {
-        Part::Handler => ("a handler of another server", "write a model.py that does the same".to_owned()),
+        Part::Handler => (
+            "a handler of another server",
+            "write a model.py that does the same, as docs/guides/deploy/other-servers.md shows".to_owned(),
+        ),
         Part::MlServerClass => ("which names a class", "use `starling model import-mlserver`".to_owned()),
         Part::Statistic => ("which may scale the features", "write a model.py that applies it".to_owned()),
         Part::Transformer => (
