@@ -114,7 +114,8 @@ impl RoundInput<'_> {
         let tried =
             Vec::from_iter(tried_versions(rollout).iter().filter_map(|ordinal| model.versions.get(ordinal)));
         let outage = |lookup: BoundLookup| {
-            let reason = self.failing_lookups.get(&lookup.name)?;
+            let reason =
+                if lookup.upstream.is_none() { self.failing_lookups.get(&lookup.name) } else { None }?;
             let is_used =
                 |input: &BoundInput| tried.iter().any(|version| version.signature.knows_input(&input.name));
             lookup

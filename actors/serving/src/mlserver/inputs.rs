@@ -34,7 +34,7 @@ pub(super) fn adapt(
 
     schema.correct_names(request);
     let takes = signature.known_inputs();
-    let is_declared = |name: &str| schema.field(name).is_some_and(|it| it.is_kept || it.is_lookup_key);
+    let is_declared = |name: &str| schema.field(name).is_some_and(|it| it.is_declared());
     let unknown = request.inputs.iter().map(|input| &input.name);
     let unknown = Vec::from_iter(unknown.filter(|name| !takes(name) && !is_declared(name)).cloned());
 

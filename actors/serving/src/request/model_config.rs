@@ -20,6 +20,7 @@ use starling_proto::inference::{
 use crate::mlserver::version_shown;
 use crate::placement::node_ready::missing_reason;
 use crate::placement::readiness_view::ReadinessView;
+use crate::request_schema::Presence;
 use crate::request_schema::bindings::BoundLookup;
 use crate::routing::routing_table::{RoutedModel, RoutedVersion};
 
@@ -59,7 +60,7 @@ fn instance_kind(device: DeviceKind) -> Kind {
 }
 
 /// The inputs that a caller sends to a version. Inputs whose values the server looks up are left out, and the key
-/// fields of those lookups are added.
+/// fields of those lookups are added, as are the fields of upstream models.
 fn caller_inputs<'a>(model: &RoutedModel, version: &'a RoutedVersion) -> Cow<'a, [TensorSpec]> {
     let schema = &model.schema;
     let mut own = Cow::Borrowed(&version.version.signature.inputs[..]);
@@ -77,6 +78,16 @@ fn caller_inputs<'a>(model: &RoutedModel, version: &'a RoutedVersion) -> Cow<'a,
         if !sent.iter().any(|input| input.name == *name) {
             let (data_type, shape) = schema.input_type(name).unwrap_or((DataType::Bytes, &[-1]));
             sent.push(TensorSpec { name: name.clone(), data_type, shape: shape.to_vec(), optional: false });
+        }
+    }
+    for field in schema.fields.iter().filter(|field| field.is_for_upstream && field.is_used) {
+        if !sent.iter().any(|input| input.name == field.name) {
+            sent.push(TensorSpec {
+                name: field.name.clone(),
+                data_type: field.data_type.unwrap_or(DataType::Bytes),
+                shape: field.shape.clone(),
+                optional: field.presence == Presence::Optional,
+            });
         }
     }
     if looked_up.is_empty() { own } else { Cow::Owned(sent) }

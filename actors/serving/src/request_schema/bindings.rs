@@ -1,5 +1,5 @@
 //! Reads from the replicated state which inputs of a model come from which lookup. The documents were checked before
-//! they entered the Raft log. A lookup reads model inputs from a feature store.
+//! they entered the Raft log. A lookup reads model inputs from a feature store, or from the outputs of an upstream model.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use starling_timing::duration;
 
 use super::declared::spec;
 use super::key_template::KeyTemplate;
+use super::upstream::Upstream;
 
 pub const LOOKUP_KIND: &str = "Lookup";
 /// Kind of the document that holds the `inputs` of the model with the same name.
@@ -19,13 +20,15 @@ pub const INPUTS_KIND: &str = "Inputs";
 /// The inputs of a model that one lookup provides.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BoundLookup {
+    /// The name of the `Lookup`, or of the upstream model.
     pub name: String,
+    pub upstream: Option<Upstream>,
     /// The request fields that identify an entity. Empty if the lookup does not exist.
     pub key_fields: Vec<String>,
     /// The request fields that Feast's on-demand views take; `None` for other stores.
     pub request_data: Option<Vec<String>>,
     pub inputs: Vec<BoundInput>,
-    /// The stored field of each input.
+    /// The stored field of each input, or its upstream output.
     pub fields: Vec<String>,
 }
 
@@ -38,28 +41,47 @@ pub struct BoundInput {
     pub defaults_to_missing: bool,
     pub max_age: Option<Duration>,
     pub is_overridable: bool,
+    /// The longest wait for an upstream model.
+    pub deadline: Option<Duration>,
 }
 
 /// The lookups of a model, in order of name.
 pub fn for_model(state: &State, model: &str) -> Vec<BoundLookup> {
-    let Some(Value::Object(bindings)) = spec(state, INPUTS_KIND, model) else { return Vec::new() };
-    let mut lookups: BTreeMap<&str, BoundLookup> = BTreeMap::new();
+    in_line(state, &[model], spec(state, INPUTS_KIND, model))
+}
+
+/// The lookups that `bindings`, the `spec` of an `Inputs` document, give the last model of `line`. Each model of the
+/// line takes an output of the next.
+pub fn in_line(state: &State, line: &[&str], bindings: Option<Value>) -> Vec<BoundLookup> {
+    let Some(Value::Object(bindings)) = bindings else { return Vec::new() };
+    let mut lookups: BTreeMap<(&str, Option<&str>), BoundLookup> = BTreeMap::new();
     for (input, binding) in &bindings {
-        let name = binding["lookup"].as_str().unwrap_or_default();
-        let lookup = lookups.entry(name).or_insert_with(|| BoundLookup {
-            name: name.to_owned(),
-            key_fields: spec(state, LOOKUP_KIND, name).as_ref().and_then(key_fields).unwrap_or_default(),
-            request_data: spec(state, LOOKUP_KIND, name).as_ref().and_then(request_data),
-            inputs: Vec::new(),
-            fields: Vec::new(),
+        let model = binding["model"].as_str();
+        let name = model.or_else(|| binding["lookup"].as_str()).unwrap_or_default();
+        let version = model.map(|_| binding["version"].as_str().unwrap_or_default());
+        let lookup = lookups.entry((name, version)).or_insert_with(|| {
+            let store = if model.is_none() { spec(state, LOOKUP_KIND, name) } else { None };
+            BoundLookup {
+                name: name.to_owned(),
+                upstream: version.map(|version| Upstream::new(state, line, name, version)),
+                key_fields: store.as_ref().and_then(key_fields).unwrap_or_default(),
+                request_data: store.as_ref().and_then(request_data),
+                inputs: Vec::new(),
+                fields: Vec::new(),
+            }
         });
-        lookup.fields.push(binding["field"].as_str().unwrap_or(input).to_owned());
+        if let Some(upstream) = &mut lookup.upstream {
+            upstream.allow(serde_json::from_value(binding["sends"].clone()).ok());
+        }
+        let field = binding["output"].as_str().or_else(|| binding["field"].as_str());
+        lookup.fields.push(field.unwrap_or(input).to_owned());
         lookup.inputs.push(BoundInput {
             name: input.clone(),
             default: text_of(&binding["default"]),
             defaults_to_missing: binding.get("default").is_some_and(Value::is_null),
             max_age: binding["maxAge"].as_str().and_then(duration::parse),
             is_overridable: binding["override"] == true,
+            deadline: binding["deadline"].as_str().and_then(duration::parse),
         });
     }
     lookups.into_values().collect()

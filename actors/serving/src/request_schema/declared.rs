@@ -23,10 +23,19 @@ const KINDS: &[&str] =
 /// The source of an input that callers need not send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LookupSource {
-    /// Name of the lookup.
+    /// Name of the lookup, or of the upstream model.
     pub lookup: String,
+    /// The output of the upstream model; `None` for a feature store.
+    pub output: Option<String>,
     /// Whether a caller may send the input all the same.
     pub is_overridable: bool,
+}
+
+impl LookupSource {
+    /// `lookup` or `model`.
+    pub fn kind(&self) -> &'static str {
+        if self.output.is_some() { "model" } else { "lookup" }
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,6 +58,10 @@ pub struct DeclaredFields {
 
 impl DeclaredFields {
     pub fn from_state(state: &State, model: &str) -> Self {
+        Self::with_lookups(state, model, bindings::for_model(state, model))
+    }
+
+    pub(super) fn with_lookups(state: &State, model: &str, lookups: Vec<BoundLookup>) -> Self {
         let mut kept: Vec<String> = spec(state, PASS_THROUGH_KIND, model)
             .and_then(|mut spec| serde_json::from_value(spec.get_mut("fields")?.take()).ok())
             .unwrap_or_default();
@@ -64,7 +77,7 @@ impl DeclaredFields {
         let labels = versions.iter().flat_map(|it| it.versions.values()).map(|it| it.label.to_string());
         Self {
             kept,
-            lookups: bindings::for_model(state, model),
+            lookups,
             ranking,
             has_service: !services.is_empty(),
             remote_labels: labels
@@ -76,10 +89,17 @@ impl DeclaredFields {
         }
     }
 
-    /// Whether this is the name of a pass-through field or of a lookup key.
+    /// The models whose outputs this one takes, directly or through others.
+    pub(crate) fn upstream_models(&self) -> impl Iterator<Item = &String> {
+        self.lookups.iter().flat_map(|lookup| &lookup.upstream).flat_map(|upstream| &upstream.models)
+    }
+
+    /// Whether this is the name of a pass-through field, a lookup key, or a field in use upstream.
     pub(super) fn names(&self, name: &str) -> bool {
         let keys = self.lookups.iter().flat_map(|lookup| &lookup.key_fields);
-        self.kept.iter().chain(keys).any(|declared| declared == name)
+        let upstream = self.lookups.iter().flat_map(|lookup| &lookup.upstream).flat_map(|it| it.fields());
+        let upstream = upstream.filter(|field| field.is_used).map(|field| &field.name);
+        self.kept.iter().chain(keys).chain(upstream).any(|declared| declared == name)
     }
 }
 

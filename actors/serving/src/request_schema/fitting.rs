@@ -113,7 +113,8 @@ impl RequestSchema {
             let is_known = signature.known_inputs();
             retain_inputs(request, |name| is_known(name) || !self.knows(name));
         } else {
-            retain_inputs(request, |name| self.field(name).is_none_or(|field| field.is_input()))
+            let is_input = |name: &str| self.field(name).is_none_or(|field| field.is_input());
+            retain_inputs(request, |name| is_input(name) && !self.is_only_for_upstream(name));
         }
         self.convert_numbers(request, version);
         Ok(())

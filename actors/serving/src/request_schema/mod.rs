@@ -15,6 +15,7 @@ pub mod recent_fields;
 mod spellings;
 #[cfg(test)]
 mod tests;
+pub mod upstream;
 mod wire;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -58,6 +59,8 @@ pub struct RequestField {
     /// The field is named in `passThrough`, and is returned with the response.
     pub is_kept: bool,
     pub is_lookup_key: bool,
+    /// An upstream model gets the field. If no version of this model takes it, it has the upstream type.
+    pub is_for_upstream: bool,
     /// The field identifies the items (rows) that the model sorts by score. Online requests need it whatever its
     /// `presence`; stream and batch jobs do not.
     pub is_item_id: bool,
@@ -69,6 +72,11 @@ impl RequestField {
     /// Whether some version of the model takes the field.
     pub fn is_input(&self) -> bool {
         self.data_type.is_some()
+    }
+
+    /// Whether the field has a purpose whichever version answers.
+    pub fn is_declared(&self) -> bool {
+        self.is_kept || self.is_lookup_key || (self.is_for_upstream && self.is_used)
     }
 
     /// Whether examples and forms ask for the field.
@@ -85,6 +93,7 @@ impl RequestField {
             is_used: false,
             is_kept: false,
             is_lookup_key: false,
+            is_for_upstream: false,
             is_item_id: false,
             looked_up: None,
         }
@@ -139,6 +148,7 @@ pub struct RequestSchema {
     rejected_names: HashSet<(Ordinal, usize)>,
     /// For each numeric input that versions take in several types, these types.
     number_types: HashMap<String, HashSet<DataType>>,
+    only_for_upstream: HashSet<String>,
     /// See [`DeclaredFields::remote_labels`].
     remote_labels: Vec<String>,
     /// Whether some version has another name for its service's input.
@@ -362,7 +372,10 @@ impl RequestSchema {
     }
 
     fn declare(&mut self, declared: DeclaredFields) {
-        declared.lookups.iter().for_each(|lookup| self.declare_lookup(lookup));
+        let presences = Vec::from_iter(declared.lookups.iter().map(|lookup| self.declare_lookup(lookup)));
+        for (lookup, presence) in declared.lookups.iter().zip(presences) {
+            lookup.upstream.iter().for_each(|upstream| self.declare_upstream(upstream, presence));
+        }
         for name in declared.kept {
             for name in self.fields_for(&name) {
                 self.field_or_new(&name).is_kept = true;
@@ -386,10 +399,10 @@ impl RequestSchema {
         if columns.is_empty() { vec![name.to_owned()] } else { columns }
     }
 
-    /// Makes the inputs that a lookup provides optional. Its key fields take over their strictest presence.
-    fn declare_lookup(&mut self, lookup: &BoundLookup) {
+    /// Makes the inputs that a lookup provides optional. Its key fields take over their strictest presence, which is returned.
+    fn declare_lookup(&mut self, lookup: &BoundLookup) -> Presence {
         let mut presence = Presence::Optional;
-        for input in &lookup.inputs {
+        for (input, source) in lookup.inputs.iter().zip(&lookup.fields) {
             let names = self.fields_for(&input.name);
             // A lookup may name an input that no version takes yet.
             for index in names.iter().filter_map(|name| self.by_name.get(name)) {
@@ -400,8 +413,11 @@ impl RequestSchema {
                 let presence_max = if input.is_overridable { Presence::Expected } else { Presence::Required };
                 presence = presence.max(field.presence.min(presence_max));
                 field.presence = Presence::Optional;
-                field.looked_up =
-                    Some(LookupSource { lookup: lookup.name.clone(), is_overridable: input.is_overridable });
+                field.looked_up = Some(LookupSource {
+                    lookup: lookup.name.clone(),
+                    output: lookup.upstream.as_ref().map(|_| source.clone()),
+                    is_overridable: input.is_overridable,
+                });
             }
         }
         for name in &lookup.key_fields {
@@ -409,6 +425,7 @@ impl RequestSchema {
             field.is_lookup_key = true;
             field.presence = field.presence.max(presence);
         }
+        presence
     }
 
     /// The type and shape of an input or a matrix that some version takes.
@@ -435,16 +452,15 @@ impl RequestSchema {
         // An empty name leaves a field out, and keeps the positions of the others.
         self.similar =
             self.fields.iter().map(|it| if is_in_use(it) { it.name.as_str() } else { "" }).collect();
-        let is_of_main = |(index, it): &(usize, &RequestField)| {
-            *index < self.main.field_count || it.is_kept || it.is_lookup_key
-        };
+        let is_of_main =
+            |(index, it): &(usize, &RequestField)| *index < self.main.field_count || it.is_declared();
         let names =
             self.fields.iter().enumerate().map(|it| if is_of_main(&it) { it.1.name.as_str() } else { "" });
         self.similar_in_main = names.collect();
         let mut others = self.fields.iter().enumerate().skip(self.main.field_count);
         self.has_rival_spellings = others.any(|(index, field)| self.resolve_name(&field.name) != Some(index));
         self.has_lookups = self.fields.iter().any(|field| field.looked_up.is_some());
-        self.has_extra_fields = self.fields.iter().any(|field| field.is_kept || field.is_lookup_key);
+        self.has_extra_fields = self.fields.iter().any(|field| field.is_declared() || field.is_for_upstream);
     }
 
     /// Index of a field in [`Self::fields`].
@@ -481,7 +497,7 @@ impl RequestSchema {
         self.main.matrix.as_ref().is_some_and(|matrix| matrix.name == name)
             || self.position(name).is_some_and(|index| {
                 let field = &self.fields[index];
-                index < self.main.field_count || field.is_kept || field.is_lookup_key
+                index < self.main.field_count || field.is_declared()
             })
     }
 
@@ -490,7 +506,7 @@ impl RequestSchema {
         self.has_lookups
     }
 
-    /// Whether the model has pass-through fields or lookup keys.
+    /// Whether the model has pass-through fields, lookup keys or fields for upstream models.
     pub fn has_extra_fields(&self) -> bool {
         self.has_extra_fields
     }

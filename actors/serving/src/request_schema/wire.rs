@@ -23,6 +23,7 @@ impl RequestSchema {
             outputs: self.outputs.iter().map(spec_to_wire).collect(),
             batchable: self.batchable,
             takes_sent: self.takes_sent,
+            downstream_models: Vec::new(),
             ordinal: self.ordinal.get(),
             main: Some(Main {
                 field_count: self.main.field_count as u64,
@@ -75,6 +76,8 @@ fn field_to_wire(field: &RequestField) -> Field {
         used: field.is_used,
         kept: field.is_kept,
         lookup_key: field.is_lookup_key,
+        for_upstream: field.is_for_upstream,
+        output: field.looked_up.as_ref().and_then(|source| source.output.clone()),
         item_id: field.is_item_id,
         lookup: field.looked_up.as_ref().map(|source| source.lookup.clone()).unwrap_or_default(),
         overridable: field.looked_up.as_ref().is_some_and(|source| source.is_overridable),
@@ -84,7 +87,8 @@ fn field_to_wire(field: &RequestField) -> Field {
 fn field_from_wire(field: Field) -> Option<RequestField> {
     let TensorType { name, datatype, shape } = field.tensor?;
     let presence = PRESENCES.iter().find(|(_, word)| *word == field.presence);
-    let looked_up = LookupSource { lookup: field.lookup, is_overridable: field.overridable };
+    let looked_up =
+        LookupSource { lookup: field.lookup, output: field.output, is_overridable: field.overridable };
     Some(RequestField {
         name,
         data_type: DataType::from_name(&datatype),
@@ -93,6 +97,7 @@ fn field_from_wire(field: Field) -> Option<RequestField> {
         is_used: field.used,
         is_kept: field.kept,
         is_lookup_key: field.lookup_key,
+        is_for_upstream: field.for_upstream,
         is_item_id: field.item_id,
         looked_up: (!looked_up.lookup.is_empty()).then_some(looked_up),
     })

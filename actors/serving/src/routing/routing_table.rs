@@ -324,6 +324,8 @@ pub struct RoutingTable {
     state: State,
     by_name: imbl::HashMap<ModelName, Arc<RoutedModel>>,
     fenced: Vec<Arc<RoutedModel>>,
+    /// The models that take outputs of others.
+    downstream: Vec<Arc<RoutedModel>>,
     /// The leader's time-limited permission for this node to use the fenced routes.
     pub lease: Lease,
 }
@@ -337,8 +339,19 @@ impl RoutingTable {
 
         let mut names = state.models_changed_since(&self.state);
         let have_documents_changed = declared::have_changed(state, &self.state);
+        // The schema of a downstream model has the fields of its upstream models.
+        let has_changed_upstream = |model: &&Arc<RoutedModel>| {
+            model
+                .declared
+                .upstream_models()
+                .any(|upstream| names.iter().any(|name| name.as_str() == upstream))
+        };
+        let affected = BTreeSet::from_iter(
+            self.downstream.iter().filter(has_changed_upstream).map(|it| it.model.name.clone()),
+        );
+        names.extend(affected.iter().cloned());
         let has_changed_fields = |previous: &RoutedModel| {
-            have_documents_changed
+            (have_documents_changed || affected.contains(&previous.model.name))
                 && previous.declared != DeclaredFields::from_state(state, previous.model.name.as_str())
         };
         if have_documents_changed {
@@ -374,11 +387,15 @@ impl RoutingTable {
             return None;
         }
 
-        let kept = self.fenced.iter().filter(|model| !changed.contains(&model.model.name));
-        let renewed =
-            changed.iter().filter_map(|name| by_name.get(name)).filter(|model| model.fence.is_some());
-        let fenced = kept.chain(renewed).map(Arc::clone).collect();
-        Some(Self { state: state.clone(), by_name, fenced, lease: self.lease.inherited() })
+        let updated_list = |list: &[Arc<RoutedModel>], belongs: fn(&RoutedModel) -> bool| {
+            let kept = list.iter().filter(|model| !changed.contains(&model.model.name));
+            let renewed = changed.iter().filter_map(|name| by_name.get(name)).filter(|model| belongs(model));
+            kept.chain(renewed).map(Arc::clone).collect()
+        };
+        let fenced = updated_list(&self.fenced, |model| model.fence.is_some());
+        let downstream =
+            updated_list(&self.downstream, |model| model.declared.upstream_models().next().is_some());
+        Some(Self { state: state.clone(), by_name, fenced, downstream, lease: self.lease.inherited() })
     }
 
     /// The state from which the table was made. Parts that do not concern routing may be out of date.

@@ -50,10 +50,12 @@ impl Feed {
     }
 }
 
-/// Whether the target is a matrix, a field of the main version or a lookup key. An invalid value for such a target
+/// Whether the target is a matrix, a field of the main version or of an upstream model, or a lookup key. An invalid value for such a target
 /// fails the message, while one for another target is left out.
 fn is_needed(schema: &RequestSchema, target: usize) -> bool {
-    schema.fields.get(target).is_none_or(|field| target < schema.main.field_count || field.is_lookup_key)
+    schema.fields.get(target).is_none_or(|field| {
+        target < schema.main.field_count || field.is_lookup_key || (field.is_for_upstream && field.is_used)
+    })
 }
 
 /// False for a field that must come from a feature store lookup.

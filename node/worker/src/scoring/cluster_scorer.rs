@@ -222,7 +222,9 @@ fn tensor_inputs(mut listed: Vec<TensorMetadata>, schema: &RequestSchema) -> Vec
     let field_matches =
         |input: &TensorMetadata, test: fn(&RequestField) -> bool| schema.field(&input.name).is_some_and(test);
     listed.retain(|input| {
-        !field_matches(input, |it| it.is_lookup_key && !it.is_input() && it.presence != Presence::Required)
+        !field_matches(input, |it| {
+            (it.is_lookup_key || it.is_for_upstream) && !it.is_input() && it.presence != Presence::Required
+        })
     });
     let required =
         listed.iter().take_while(|input| !field_matches(input, |it| it.presence == Presence::Optional));

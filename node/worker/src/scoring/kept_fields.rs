@@ -8,7 +8,8 @@ use starling_tensors::names::are_same_name;
 /// The names in `keep` and `passThrough` that may be taken from the objects around a row. Those that can reach the
 /// model are left out, because they would change predictions.
 pub(super) fn outer_names(schema: &RequestSchema, options: &MapOptions) -> Vec<String> {
-    let reaches_model = |field: &&RequestField| field.is_input() || field.is_lookup_key;
+    let reaches_model =
+        |field: &&RequestField| field.is_input() || field.is_lookup_key || field.is_for_upstream;
     let inputs = schema.fields.iter().filter(reaches_model).map(|field| &field.name);
     let matrices = schema.matrices.iter().map(|matrix| &matrix.input.name);
     let mapped = options.maps.iter().flat_map(|(fields, _)| fields);

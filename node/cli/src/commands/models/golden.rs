@@ -66,8 +66,10 @@ async fn refuse_lookups(server: &str, args: &GoldenArgs) -> Result<(), CliError>
     match schema.into_inner().fields.into_iter().find(|field| field.used && !field.lookup.is_empty()) {
         None => Ok(()),
         Some(field) => Err(CliError::No(format!(
-            "model '{}' gets inputs from lookup '{}', but a sample needs all inputs; push the file under another model name, and make the sample there",
-            args.model, field.lookup
+            "model '{}' gets inputs from {} '{}', but a sample needs all inputs; push the file under another model name, and make the sample there",
+            args.model,
+            if field.output.is_some() { "model" } else { "lookup" },
+            field.lookup
         ))),
     }
 }

@@ -213,6 +213,7 @@ fn input_lines(schema: &RequestSchema) -> Vec<String> {
     let line = |field: &RequestField| {
         let notes = [
             (field.is_lookup_key, "lookup key"),
+            (field.is_for_upstream, "for an upstream model"),
             (field.is_kept, "returned with the prediction"),
             (field.is_item_id, "id of a candidate"),
             (field.presence == Presence::Optional && !field.is_item_id, "optional"),
@@ -251,7 +252,8 @@ fn looked_up_lines(schema: &RequestSchema) -> impl Iterator<Item = String> {
     schema.fields.iter().filter_map(|field| {
         let source = field.looked_up.as_ref()?;
         let unless = if source.is_overridable { ", unless the request has it" } else { "" };
-        Some(format!("{}  from {}{unless}", tensor_line(&tensor(field)), source.lookup))
+        let output = source.output.as_ref().map(|output| format!("{output} of model ")).unwrap_or_default();
+        Some(format!("{}  from {output}{}{unless}", tensor_line(&tensor(field)), source.lookup))
     })
 }
 

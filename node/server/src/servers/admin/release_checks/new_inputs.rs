@@ -11,7 +11,7 @@ use starling_domain::rollouts::{RolloutSpec, newly_required};
 use starling_domain::{
     Command, Model, ModelCommand, RolloutCommand, RolloutName, State, Version, VersionRef,
 };
-use starling_serving::request_schema::RequestSchema;
+use starling_serving::request_schema::{Presence, RequestSchema};
 use tonic::Status;
 
 use super::recent_fields::{self, ClusterFieldCounts, WINDOW_TEXT};
@@ -68,7 +68,10 @@ impl<'a> CallerChanges<'a> {
         let (respelled, sent): (Vec<_>, Vec<_>) = sent.into_iter().partition(is_respelled);
 
         // Lookup keys matter only if the version has new looked-up inputs.
-        let keys = schema.fields.iter().filter(|field| field.is_lookup_key && !looked_up.is_empty());
+        let keys = schema.fields.iter().filter(|field| {
+            let is_needed_upstream = field.is_for_upstream && field.presence > Presence::Optional;
+            (field.is_lookup_key || is_needed_upstream) && !looked_up.is_empty()
+        });
         let keys = keys.map(|field| field.name.clone()).filter(|key| !sent.contains(key)).collect();
         Self {
             version,

@@ -128,7 +128,9 @@ fn may_override(field: &RequestField) -> bool {
 fn description(field: &RequestField) -> Option<String> {
     let looked_up = field.looked_up.as_ref();
     let sentences = [
-        looked_up.map(|source| format!("If it is left out, it comes from the lookup `{}`.", source.lookup)),
+        looked_up.map(|source| {
+            format!("If it is left out, it comes from the {} `{}`.", source.kind(), source.lookup)
+        }),
         field.is_lookup_key.then(|| "The key with which inputs are looked up.".to_owned()),
         field.is_kept.then(|| "It is returned with the prediction.".to_owned()),
         (field.presence == Presence::Expected)
