@@ -66,6 +66,20 @@ pub struct RequestContext<'a> {
     /// A user tries the model from its page. The request is logged, but not counted.
     pub is_trial: bool,
     pub as_sent: SentDetails,
+    /// Set if a downstream model makes this request for one of its inputs.
+    pub downstream: Option<Arc<Downstream>>,
+}
+
+/// The facts about a downstream model's request that its upstream calls need.
+#[derive(Debug, Default)]
+pub struct Downstream {
+    /// The number of models that wait for the call.
+    pub(crate) depth: usize,
+    /// No other request held memory, so the calls may exceed the node's limit, as the request itself may.
+    pub(crate) is_alone: bool,
+    /// The names that the logs of the waiting models drop, and those that they hash.
+    pub(crate) dropped: Vec<String>,
+    pub(crate) hashed: Vec<String>,
 }
 
 /// Details of how the request was sent that its tensors do not show.
@@ -110,6 +124,7 @@ impl RequestContext<'_> {
             is_self_test: false,
             is_trial: false,
             as_sent: SentDetails::default(),
+            downstream: None,
         }
     }
 

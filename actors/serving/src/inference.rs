@@ -473,6 +473,13 @@ fn assemble_reports(
     let usage = UsageReader { local: Arc::clone(local), routing: Arc::clone(routing) };
     reports.add_section(usage.clone().section());
     usage.register(registry)?;
+    let routing = Arc::clone(routing);
+    reports.add_section(move |report| {
+        let table = routing.table();
+        let streaks =
+            table.downstream().iter().filter_map(|it| it.default_streaks.report(it.model.name.as_str()));
+        report.lookups.extend(streaks);
+    });
     let report_board = Arc::clone(board);
     reports.add_section(move |report| {
         if let Some(own) = report_board.view().node(this_node) {

@@ -32,6 +32,11 @@ pub const RANKED_ROWS: &str = "starling_ranked_rows";
 pub const DEFAULTS: &str = "starling_defaults";
 /// In a request with several rows, the rows in which some input got its default, such as `0,3-7`.
 pub const DEFAULT_ROWS: &str = "starling_default_rows";
+/// The prediction id of each upstream call, such as `fraud_score=ID`, separated by commas.
+pub const UPSTREAM: &str = "starling_upstream";
+/// In the inference log, these are followed by the name of the first input that an upstream call provides.
+pub const UPSTREAM_ID_PREFIX: &str = "starling_upstream_id_";
+pub const UPSTREAM_VERSION_PREFIX: &str = "starling_upstream_version_";
 // Only nodes of earlier releases still use these.
 pub const SHARED_RUN: &str = "starling_shared_run";
 pub const REPEATED: &str = "starling_repeated";
@@ -69,9 +74,11 @@ const RESERVED: [(Kind, &[&str]); 5] = [
         "starling_decision", "starling_version", "starling_epoch", "starling_node", "starling_propensity",
         "starling_sticky", "starling_rollout", "starling_arm", "starling_retried", "starling_cut_off", "starling_factors",
         "starling_factors_missing", "starling_status_code", "mlflow_form", "mlflow_binary", DEFAULTS, DEFAULT_ROWS,
-        RANKED_ROWS, RELAYED,
+        RANKED_ROWS, RELAYED, UPSTREAM,
     ]),
-    (Kind::Internal, &[SHARED_RUN, REPEATED, RESOLVED_CELLS, FEAST_PARAMETER, DEFAULTS, DEFAULT_ROWS]),
+    (Kind::Internal, &[
+        SHARED_RUN, REPEATED, RESOLVED_CELLS, FEAST_PARAMETER, DEFAULTS, DEFAULT_ROWS, UPSTREAM_ID_PREFIX, UPSTREAM_VERSION_PREFIX,
+    ]),
 ];
 
 fn has_kind(kind: Kind, name: &str) -> bool {
@@ -96,7 +103,7 @@ pub fn remove_internal(request: &mut ModelInferRequest) {
     for parameters in
         input_parameters.chain([&mut request.parameters]).filter(|parameters| !parameters.is_empty())
     {
-        parameters.retain(|name, _| !has_kind(Kind::Internal, name));
+        parameters.retain(|name, _| !has_kind(Kind::Internal, name) && !name.starts_with(UPSTREAM));
     }
 }
 

@@ -1,5 +1,5 @@
 //! `kind: Inputs`: the inputs of a model that come from lookups. The resource has the name of its model.
-//! A binding maps one input to a field of a feature store.
+//! A binding maps one input to a field of a feature store, or to an output of an upstream model.
 //!
 //! Problems with bindings appear in `starling status` as findings, with one `Reading` for each affected model.
 
@@ -9,27 +9,32 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
+use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::models::DataType;
-use starling_domain::{Resource, State};
+use starling_domain::{FeatureLevel, Resource, State};
 use starling_resources::document::spec_of;
 use starling_resources::duration::ManifestDuration;
 use starling_resources::reader::present;
 use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 use starling_resources::suggestions::did_you_mean;
 use starling_resources::{FieldError, Kind, Subject, all_of, describe_value};
+use starling_serving::lookups::streaks_name;
 use starling_serving::request_schema::RequestSchema;
 use starling_serving::request_schema::bindings::INPUTS_KIND;
 use starling_tensors::stored_values::{InputBuilder, text_of};
 
 use super::Lookup;
 
+const UPSTREAM_MODELS_SINCE: FeatureLevel = FeatureLevel::new(21);
+const ONLY_FOR_LOOKUPS: &str = "is only for a lookup; remove it";
+const ONLY_FOR_MODELS: &str = "is only for a model; remove it";
 const BINDINGS_MAX: usize = 1_000;
 /// Maximum number of lookups for one model. Each of them adds a call to a store to every request.
 const LOOKUPS_MAX: usize = 8;
 /// An input that got its default in this many consecutive rows is probably not in the store.
 const DEFAULT_ROWS_MIN: u64 = 100;
 
-/// The inputs of a model that come from feature stores, by name.
+/// The inputs of a model that come from feature stores or other models, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(transparent)]
 pub struct Inputs(pub BTreeMap<String, Binding>);
@@ -38,8 +43,19 @@ pub struct Inputs(pub BTreeMap<String, Binding>);
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Binding {
-    /// The name of a Lookup.
+    /// The name of a Lookup. A binding has either `lookup` or `model`.
+    #[serde(default)]
     pub lookup: String,
+    /// The name of the upstream model, whose output is this input.
+    pub model: Option<String>,
+    /// The upstream output, or one element of it, such as `probabilities[class=1]`.
+    pub output: Option<String>,
+    /// The upstream version. Default: the one that its route chooses.
+    pub version: Option<String>,
+    /// The only request fields that the upstream model gets. Default: all that it knows.
+    pub sends: Option<Vec<String>>,
+    /// The longest wait for the upstream model. Default: the caller's deadline, or with `default` one second.
+    deadline: Option<ManifestDuration>,
     /// The field in the store. Default: the name of the input.
     field: Option<String>,
     /// The value to use if the store has no usable one, or fails. Without it, such a request fails. A stream
@@ -106,8 +122,20 @@ impl Inputs {
             .collect()
     }
 
-    fn lookups(&self) -> BTreeSet<&str> {
-        self.0.values().map(|binding| binding.lookup.as_str()).collect()
+    pub fn lookups(&self) -> BTreeSet<&str> {
+        self.0
+            .values()
+            .filter(|binding| binding.model.is_none())
+            .map(|binding| binding.lookup.as_str())
+            .collect()
+    }
+
+    /// The upstream models with their pinned versions. Each pair is one call.
+    pub fn calls(&self) -> BTreeSet<(&str, Option<&str>)> {
+        self.0
+            .values()
+            .filter_map(|binding| Some((binding.model.as_deref()?, binding.version.as_deref())))
+            .collect()
     }
 }
 
@@ -137,6 +165,16 @@ fn always_default(cluster: &ClusterView<'_>) -> Vec<Reading> {
         let model = cluster.state.models.get(resource.key.name.as_str())?;
         let inputs = spec_of::<Inputs>(resource)?;
         let streak = |(input, binding): (&String, &Binding)| {
+            if let Some(upstream) = &binding.model {
+                let own_reports =
+                    reports.iter().filter(|report| report.name == streaks_name(model.name.as_str()));
+                let rows: u64 = own_reports.filter_map(|report| report.default_streaks.get(input)).sum();
+                return (rows >= DEFAULT_ROWS_MIN).then(|| {
+                    format!(
+                        "input '{input}' got its default in all of the last {rows} rows; `starling describe model {upstream}` shows whether that model fails or is too slow"
+                    )
+                });
+            }
             let field = binding.field.as_ref().unwrap_or(input);
             let lookup = &binding.lookup;
             let lookup_reports = reports.iter().filter(|report| report.name == *lookup);
@@ -182,14 +220,34 @@ impl Kind for Inputs {
     const PLURAL: &'static str = "inputs";
 
     fn check(&self) -> Result<(), FieldError> {
-        if self.0.len() > BINDINGS_MAX || self.lookups().len() > LOOKUPS_MAX {
-            let problem = format!("may name at most {BINDINGS_MAX} inputs and {LOOKUPS_MAX} lookups");
+        if self.0.len() > BINDINGS_MAX || self.lookups().len() + self.calls().len() > LOOKUPS_MAX {
+            let problem =
+                format!("may name at most {BINDINGS_MAX} inputs and {LOOKUPS_MAX} lookups or models");
             return Err(FieldError::new("spec", problem));
         }
         for (input, binding) in &self.0 {
             let (field, problem) = match binding {
                 Binding { default: Some(Value::Object(_)), .. } => {
                     ("default", "must be a number, a string, a boolean, a list, or null for a missing value")
+                }
+                Binding { model, lookup, .. } if model.is_some() != lookup.is_empty() => {
+                    ("lookup", "or `model` must be set, but not both")
+                }
+                Binding { model: Some(_), output: None, .. } => {
+                    ("output", "is missing; name an output of the model")
+                }
+                Binding { model: Some(_), field: Some(_), .. } => {
+                    ("field", "is only for a lookup; write `output`")
+                }
+                Binding { model: Some(_), max_age: Some(_), .. } => ("maxAge", ONLY_FOR_LOOKUPS),
+                Binding { model: None, output: Some(_), .. } => {
+                    ("output", "is only for a model; write `field`")
+                }
+                Binding { model: None, version: Some(_), .. } => ("version", ONLY_FOR_MODELS),
+                Binding { model: None, sends: Some(_), .. } => ("sends", ONLY_FOR_MODELS),
+                Binding { model: None, deadline: Some(_), .. } => ("deadline", ONLY_FOR_MODELS),
+                Binding { deadline: Some(time), .. } if time.0.is_zero() => {
+                    ("deadline", "must be longer than 0s")
                 }
                 Binding { field: Some(field), .. } if field.is_empty() => ("field", "is empty"),
                 Binding { max_age: Some(age), .. } if age.0.is_zero() => ("maxAge", "must be longer than 0s"),
@@ -198,6 +256,10 @@ impl Kind for Inputs {
             return Err(FieldError::new(format!("spec.{input}.{field}"), problem));
         }
         Ok(())
+    }
+
+    fn needs(&self) -> FeatureLevel {
+        if self.calls().is_empty() { FEATURE_LEVEL_MIN } else { UPSTREAM_MODELS_SINCE }
     }
 
     fn subject(name: &str, _: Option<Self>, _: &State) -> Subject {
@@ -209,6 +271,10 @@ impl Kind for Inputs {
             let count = self.0.values().filter(|binding| binding.lookup == lookup).count();
             format!("{count} from lookup {lookup}")
         };
-        self.lookups().into_iter().map(describe_lookup).collect::<Vec<_>>().join(", ")
+        let upstream = self
+            .0
+            .iter()
+            .filter_map(|(input, binding)| Some(format!("{input} from model {}", binding.model.as_ref()?)));
+        self.lookups().into_iter().map(describe_lookup).chain(upstream).collect::<Vec<_>>().join(", ")
     }
 }

@@ -47,8 +47,9 @@ impl Lookups {
         let reporting = Arc::downgrade(&lookups);
         inference.reports().add_section(move |report| {
             let Some(lookups) = reporting.upgrade() else { return };
-            report.lookups =
-                lookups.clients.lock().stores.iter().map(|(name, (_, store))| store.report(name)).collect();
+            report
+                .lookups
+                .extend(lookups.clients.lock().stores.iter().map(|(name, (_, store))| store.report(name)));
         });
         Ok(lookups)
     }

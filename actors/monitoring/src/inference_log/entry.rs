@@ -117,7 +117,7 @@ pub(super) fn without_values(captured: &Captured, rows: u32, redactor: &Redactor
             && !written_parameters::is_redundant(&request.parameters, name)
     });
 
-    let parameters = sent.chain(captured.defaults.iter().map(|(name, value)| (*name, value)));
+    let parameters = sent.chain(captured.defaults.iter().map(|(name, value)| (name.as_str(), value)));
     let (rollout, arm) = rollout.clone().unwrap_or_default();
     Prediction {
         model: version.key.model.to_string(),
@@ -296,7 +296,7 @@ impl Redactor<'_> {
         rows: u32,
         has_lists: bool,
     ) -> Option<WireTensor> {
-        let field = schema.field(name)?;
+        let field = schema.field(name).filter(|field| !schema.is_only_for_upstream(&field.name))?;
         let format = self.rules.other_field_format(name, field.data_type?, &field.shape);
         if format.fits(tensor.shape, rows, has_lists) { self.tensor(name, tensor, format) } else { None }
     }

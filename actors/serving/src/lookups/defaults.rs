@@ -11,8 +11,8 @@ use crate::traffic::LookupOutcome;
 /// The parameters also become headers. A longer list is truncated, and ends with `...`.
 const LIST_BYTES_MAX: usize = 2_048;
 
-/// The parameters that name the used defaults. Empty if none was used.
-pub type DefaultNames = Vec<(&'static str, InferParameter)>;
+/// The parameters that name the used defaults and the upstream predictions. Empty if there are none.
+pub type DefaultNames = Vec<(String, InferParameter)>;
 
 /// The outcome of a request's lookups, for its counts and the logs.
 #[derive(Debug, Default)]
@@ -71,7 +71,7 @@ impl UsedDefaults {
         });
         let lists = [(DEFAULTS, self.input_names()), (DEFAULT_ROWS, list(ranges))];
         let lists = lists.into_iter().filter(|(_, list)| !list.is_empty());
-        lists.map(|(name, list)| (name, InferParameter::text(list))).collect()
+        lists.map(|(name, list)| (name.to_owned(), InferParameter::text(list))).collect()
     }
 }
 

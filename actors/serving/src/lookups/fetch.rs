@@ -10,6 +10,8 @@ use starling_domain::models::DataType;
 use starling_engine::InferError;
 use starling_tensors::stored_values::InputBuilder;
 
+use super::links::Link;
+use super::upstream::Outcome;
 use super::{EntityId, FeatureStore, StoreQuery, StoredRow};
 use crate::request_schema::bindings::{BoundInput, BoundLookup};
 use crate::scheduling::admission::AdmissionPermit;
@@ -46,9 +48,27 @@ pub(super) struct Task<'a> {
     pub lookup: &'a BoundLookup,
     pub store: Option<Arc<dyn FeatureStore>>,
     pub wanted: Vec<MissingInput<'a>>,
+    /// One for each row. Those for an upstream model are empty.
     pub ids: Vec<EntityId>,
     /// For each part of an id, whether it is JSON rather than a string.
     pub are_json: Vec<bool>,
+}
+
+/// The result of one task.
+pub(super) struct Fetched {
+    pub rows: Vec<StoredRow>,
+    /// For an upstream model, the outcome of its call, or one for each message of a stream. Empty for a store.
+    pub outcomes: Vec<Outcome>,
+}
+
+impl Fetched {
+    pub(super) fn failed(rows: usize, link: Option<Link>, error: InferError) -> Self {
+        Self { rows: vec![StoredRow::UNANSWERED; rows], outcomes: vec![Outcome { link, error: Some(error) }] }
+    }
+
+    pub(super) fn outcome(&self, row: usize) -> Option<&Outcome> {
+        self.outcomes.get(row).or_else(|| self.outcomes.first())
+    }
 }
 
 /// State that the lookups of one request share.
@@ -56,6 +76,8 @@ pub(super) struct FetchContext<'a> {
     pub deadline: Option<Instant>,
     /// The request comes from a stream job, such as a Kafka consumer, so no caller waits for it.
     pub is_from_stream_job: bool,
+    /// Whether no other request held memory when the lookups began.
+    pub is_alone: bool,
     /// Accounts for the request's memory, and grows with the fetched values.
     pub permit: Mutex<&'a mut AdmissionPermit>,
 }
@@ -73,6 +95,12 @@ impl Task<'_> {
         let bytes_per_row =
             self.wanted.iter().filter_map(MissingInput::row_bytes).fold(0, usize::saturating_add);
         bytes_per_row.saturating_mul(self.ids.len())
+    }
+
+    /// Adds the values of an upstream model to the request's memory.
+    pub(super) fn reserve(&self, rows: &[StoredRow], context: &FetchContext<'_>) -> Result<(), InferError> {
+        let (text_bytes, _) = self.sizes(rows);
+        context.permit.lock().grow(text_bytes as u64)
     }
 
     /// Fetches each distinct id from the store once.

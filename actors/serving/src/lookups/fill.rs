@@ -18,12 +18,15 @@ use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferRes
 use starling_tensors::stored_values::InputBuilder;
 
 use super::defaults::{LookupRecord, UsedDefaults};
-use super::fetch::{ADDED_BYTES_MAX, FetchContext, MissingInput, Task, too_large};
+use super::fetch::{ADDED_BYTES_MAX, FetchContext, Fetched, MissingInput, Task, too_large};
 use super::gaps::{MissReason, no_value, push};
 use super::ids::ValueFormat;
+use super::links::Links;
 use super::tally::Tally;
-use super::{FeatureStores, StoredRow, ValueCounts, ids, overrides};
+use super::upstream::{Cause, row_count};
+use super::{EntityId, FeatureStores, ValueCounts, ids, overrides};
 use crate::context::RequestContext;
+use crate::request::serve::InferenceInner;
 use crate::request_schema::RequestSchema;
 use crate::request_schema::bindings::{BoundInput, BoundLookup};
 use crate::routing::router::Routed;
@@ -58,6 +61,7 @@ pub(crate) struct FilledRequest {
     pub(super) defaults: UsedDefaults,
     /// The defaults used for the inputs of the chosen version.
     pub(super) own_defaults: UsedDefaults,
+    pub(crate) links: Links,
 }
 
 impl FilledRequest {
@@ -68,7 +72,7 @@ impl FilledRequest {
             None if self.own_defaults.is_empty() => LookupOutcome::Complete,
             None => LookupOutcome::Defaulted,
         };
-        LookupRecord { outcome, defaults: self.defaults.names() }
+        LookupRecord { outcome, defaults: [self.defaults.names(), self.links.parameters(0)].concat() }
     }
 
     /// Lists in the response which inputs of the chosen version got defaults. After a retry on another version, it
@@ -81,7 +85,7 @@ impl FilledRequest {
     ) {
         let defaults = if is_retried { &self.defaults } else { &self.own_defaults };
         let names = ranked.map_or_else(|| defaults.names(), |rows| defaults.in_rows(rows).names());
-        response.parameters.extend(names.into_iter().map(|(name, list)| (name.to_owned(), list)));
+        response.parameters.extend(names);
     }
 }
 
@@ -109,7 +113,7 @@ pub(crate) struct FetchedRows<'a> {
     filling: FillState<'a>,
     tasks: Vec<Task<'a>>,
     /// The fetched rows for each entry of `tasks`.
-    rows: Vec<Vec<StoredRow>>,
+    rows: Vec<Fetched>,
     took: Duration,
 }
 
@@ -123,15 +127,19 @@ pub(crate) struct FetchedRow<'a> {
 }
 
 impl FetchedRow<'_> {
-    fn stored(&self, lookup: &BoundLookup) -> Option<StoredRow> {
+    fn stored(&self, lookup: &BoundLookup) -> Option<Fetched> {
         let task = self.fetched.tasks.iter().position(|task| std::ptr::eq(task.lookup, lookup))?;
-        self.fetched.rows[task].get(self.row).cloned()
+        let all = &self.fetched.rows[task];
+        Some(Fetched {
+            rows: vec![all.rows.get(self.row)?.clone()],
+            outcomes: Vec::from_iter(all.outcome(self.row).cloned()),
+        })
     }
 }
 
-impl FeatureStores {
+impl InferenceInner {
     /// Fetches and adds the looked-up inputs of a request.
-    pub(crate) async fn fill(
+    pub(crate) async fn fill_inputs(
         &self,
         request: &mut ModelInferRequest,
         routed: &Routed,
@@ -139,7 +147,7 @@ impl FeatureStores {
         permit: &mut AdmissionPermit,
         prefetched: Option<FetchedRow<'_>>,
     ) -> Result<Box<FilledRequest>, InferError> {
-        let fetched = self.fetch(request, routed, context, permit, prefetched).await?;
+        let fetched = self.fetch_inputs(request, routed, &[context], permit, prefetched).await?;
         let (filled, tally) = fetched.add(request);
         if prefetched.is_none_or(|prefetched| !prefetched.is_counted) {
             tally.count();
@@ -148,16 +156,18 @@ impl FeatureStores {
     }
 
     /// Fetches the stored rows, but reuses `prefetched` if the request is one row of a batch that was fetched before.
-    /// Fails if the request has an input that it may not send, or lacks a key.
-    pub(crate) async fn fetch<'a>(
+    /// Fails if the request has an input that it may not send, or lacks a key. `contexts` has one entry, or one for each
+    /// message of a stream.
+    pub(crate) async fn fetch_inputs<'a>(
         &self,
         request: &ModelInferRequest,
         routed: &'a Routed,
-        context: &RequestContext<'_>,
+        contexts: &[&RequestContext<'_>],
         permit: &mut AdmissionPermit,
         prefetched: Option<FetchedRow<'_>>,
     ) -> Result<FetchedRows<'a>, InferError> {
         let started = Instant::now();
+        let context = contexts[0];
         let is_from_stream_job = context.transaction.is_some();
         let mut filling = FillState {
             routed,
@@ -172,7 +182,7 @@ impl FeatureStores {
             is_by_row: true,
         };
 
-        let tasks = filling.plan(self, request)?;
+        let tasks = filling.plan(&self.feature_stores, request, contexts.len())?;
         let mut known_bytes = 0_usize;
         for task in &tasks {
             known_bytes = known_bytes.saturating_add(task.known_bytes());
@@ -182,12 +192,19 @@ impl FeatureStores {
         }
 
         permit.grow(known_bytes as u64)?;
-        let fetching =
-            &FetchContext { deadline: context.deadline, is_from_stream_job, permit: Mutex::new(permit) };
+        let fetching = &FetchContext {
+            deadline: context.deadline,
+            is_from_stream_job,
+            is_alone: permit.is_alone(),
+            permit: Mutex::new(permit),
+        };
         let rows = try_join_all(tasks.iter().map(|task| async move {
-            match prefetched.and_then(|prefetched| prefetched.stored(task.lookup)) {
-                Some(row) => Ok(vec![row]),
-                None => task.fetch(fetching).await,
+            match (prefetched.and_then(|prefetched| prefetched.stored(task.lookup)), &task.lookup.upstream) {
+                (Some(row), _) => Ok(row),
+                (None, Some(upstream)) => {
+                    self.call_upstream(task, upstream, request, routed, contexts, fetching).await
+                }
+                (None, None) => Ok(Fetched { rows: task.fetch(fetching).await?, outcomes: Vec::new() }),
             }
         }))
         .await?;
@@ -218,9 +235,19 @@ impl FetchedRows<'_> {
             let candidate_error = match filling.candidate_error {
                 Some(error) if filling.stable_misses_input => return Err(error),
                 // The caller's status code stays the same, but the rollout counts this as the version's error.
-                Some(InferError::InvalidArgument(reason)) => Some(InferError::RefusedByModel(reason)),
-                other => other,
+                Some(error) => Some(match error.into_description_only() {
+                    InferError::InvalidArgument(reason) => InferError::RefusedByModel(reason),
+                    other => other,
+                }),
+                None => None,
             };
+            let calls = self.tasks.iter().zip(&self.rows).filter(|(task, _)| task.lookup.upstream.is_some());
+            let links = calls.map(|(task, fetched)| {
+                (
+                    task.lookup.inputs[0].name.clone(),
+                    fetched.outcomes.iter().map(|it| it.link.clone()).collect(),
+                )
+            });
 
             let rollout_in_outage = if filling.has_outage { filling.routed.rollout() } else { None };
             Ok(Box::new(FilledRequest {
@@ -233,6 +260,7 @@ impl FetchedRows<'_> {
                 is_by_row: filling.is_by_row,
                 defaults: filling.defaults,
                 own_defaults: filling.own_defaults,
+                links: Links(links.collect()),
             }))
         });
         (filled, tally)
@@ -251,11 +279,12 @@ fn sent_fields<'a>(lookup: &'a BoundLookup, schema: &RequestSchema) -> Vec<(&'a 
 }
 
 impl<'a> FillState<'a> {
-    /// Returns a task for each lookup that must supply inputs to this request.
+    /// Returns a task for each lookup that must supply inputs to this request, whose rows may be several `messages`.
     fn plan(
         &mut self,
         stores: &FeatureStores,
         request: &ModelInferRequest,
+        messages: usize,
     ) -> Result<Vec<Task<'a>>, InferError> {
         let routed = self.routed;
         let sent = sent_inputs(request, &routed.model.schema.matrices);
@@ -267,7 +296,13 @@ impl<'a> FillState<'a> {
             }
 
             let fields = sent_fields(lookup, &routed.model.schema);
-            let ids = if lookup.key_fields.is_empty() {
+            let ids = if lookup.upstream.is_some() {
+                let rows = if messages > 1 { messages } else { row_count(request, &routed.model.schema) };
+                if rows > ADDED_BYTES_MAX / size_of::<EntityId>() {
+                    return Err(too_large(lookup));
+                }
+                Ok(vec![EntityId::new(); rows])
+            } else if lookup.key_fields.is_empty() {
                 Err(InferError::Unavailable(format!(
                     "lookup '{}' does not exist; `starling apply` creates it",
                     lookup.name
@@ -292,7 +327,8 @@ impl<'a> FillState<'a> {
                         }
                     }
                     let are_json = fields.iter().map(|(_, form)| *form != ValueFormat::Id).collect();
-                    tasks.push(Task { lookup, store: stores.get(&lookup.name), wanted, ids, are_json });
+                    let store = if lookup.upstream.is_none() { stores.get(&lookup.name) } else { None };
+                    tasks.push(Task { lookup, store, wanted, ids, are_json });
                 }
                 Err(error) => {
                     // Without a key, the missing values of an overridable input stay.
@@ -310,13 +346,14 @@ impl<'a> FillState<'a> {
     fn add<'t>(
         &mut self,
         request: &mut ModelInferRequest,
-        task: &'t Task<'_>,
-        wanted: &MissingInput<'_>,
-        rows: &[StoredRow],
+        task: &'t Task<'a>,
+        wanted: &MissingInput<'a>,
+        fetched: &Fetched,
         counts: &mut ValueCounts,
         tally: &mut Tally<'t>,
     ) -> Result<(), InferError> {
         let lookup = task.lookup;
+        let rows = &fetched.rows;
         let BoundInput { name, default, defaults_to_missing, max_age, .. } = wanted.binding;
         let mut column = InputBuilder::new(wanted.data_type, wanted.shape);
         let mut defaulted = Vec::new();
@@ -331,16 +368,20 @@ impl<'a> FillState<'a> {
                 }
             } else if let Err(miss) = push(&mut column, row, wanted.index, *max_age) {
                 match miss {
-                    MissReason::NoRow(_) => {}
+                    MissReason::NoRow(_) | MissReason::Failed(_) => {}
                     MissReason::NoField => counts.missing += 1,
                     MissReason::Stale => counts.stale += 1,
                     MissReason::WrongType => counts.wrong_type += 1,
-                    MissReason::Failed(_) => has_failed = true,
                 }
 
                 let row = (rows.len() > 1).then_some(row_index + 1);
-                let is_outage = matches!(miss, MissReason::Failed(_));
-                let waits = is_outage && self.waits_for_stores;
+                let outcome = fetched.outcome(row_index);
+                let cause = outcome.map(|outcome| outcome.cause());
+                let is_down = matches!(miss, MissReason::Failed(_)) || cause == Some(Cause::Outage);
+                let waits = is_down && self.waits_for_stores;
+                // The failure of an upstream model counts against no version or shadow of this one.
+                let is_outage = is_down || cause == Some(Cause::Model);
+                has_failed |= is_outage;
 
                 // Without a default, a value that the caller left missing stays missing if the store has none either.
                 let stays_missing = default.is_none()
@@ -348,12 +389,23 @@ impl<'a> FillState<'a> {
                     && !is_outage
                     && !matches!(miss, MissReason::WrongType);
                 let is_filled = !waits
+                    && cause != Some(Cause::Caller)
                     && match default {
                         Some(default) => column.push(default),
                         None => (*defaults_to_missing || stays_missing) && column.push_missing_row(),
                     };
                 if !is_filled {
-                    let error = || no_value(lookup, wanted, row, &miss, &column.expected(), waits);
+                    let error = || match outcome {
+                        Some(outcome) => {
+                            let output = &lookup.fields[wanted.index];
+                            let misfit = format!(
+                                "'{output}' is missing, is not finite, or is not {}",
+                                column.expected()
+                            );
+                            outcome.error_for(name, &lookup.name, &misfit)
+                        }
+                        None => no_value(lookup, wanted, row, &miss, &column.expected(), waits),
+                    };
                     return self.leave_out(wanted, is_outage, error);
                 }
 
@@ -365,6 +417,10 @@ impl<'a> FillState<'a> {
             }
         }
 
+        if lookup.upstream.is_some() && wanted.sent.is_none() {
+            let streaks = &self.routed.model.default_streaks;
+            tally.add_upstream(streaks, name, defaulted.len() as u64, defaulted.len() < rows.len());
+        }
         if has_failed {
             self.withhold_from_shadows(name, true);
         } else if (default.is_some() || *defaults_to_missing) && wanted.sent.is_none() {
@@ -480,6 +536,11 @@ fn missing_inputs<'a>(
             if sent.is_some() {
                 wanted.push(MissingInput { binding, index, data_type, shape, sent });
             }
+        } else if lookup.upstream.is_some() {
+            return Err(InferError::InvalidArgument(format!(
+                "input '{name}' of model '{}' comes from model '{}', so a request must not have it; leave it out, or set `override: true` for the input",
+                routed.model.model.name, lookup.name
+            )));
         } else {
             return Err(InferError::InvalidArgument(format!(
                 "input '{name}' of model '{}' comes from lookup '{}', so a request must not have it; send '{}' instead, or set `override: true` for the input",
@@ -493,7 +554,7 @@ fn missing_inputs<'a>(
     Ok(wanted)
 }
 
-fn takes(schema: &RequestSchema, version: &Version, input: &str) -> bool {
+pub(super) fn takes(schema: &RequestSchema, version: &Version, input: &str) -> bool {
     version.signature.knows_input(input)
         || schema.inputs_by_column(version).iter().any(|own| own.name == input)
 }

@@ -1,4 +1,4 @@
-//! Fills the inputs of a request from feature stores. The clients of the stores are in `starling_connectors::lookups`.
+//! Fills the inputs of a request from feature stores and upstream models. The clients of the stores are in `starling_connectors::lookups`.
 //!
 //! ```text
 //! ids of the request ──► one round trip to each store ──► values or defaults ──► input tensors
@@ -9,11 +9,14 @@ mod fetch;
 mod fill;
 mod gaps;
 mod ids;
+mod links;
 mod overrides;
 mod rows;
 mod tally;
 #[cfg(test)]
 mod tests;
+mod upstream;
+mod upstream_values;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,6 +29,9 @@ pub use defaults::DefaultNames;
 pub(crate) use defaults::LookupRecord;
 pub(crate) use fill::{FetchedRow, FilledRequest, SkippedShadow};
 pub(crate) use rows::RowGroup;
+pub(crate) use tally::DefaultStreaks;
+pub use tally::streaks_name;
+pub use upstream_values::misfit;
 
 /// The values of the key fields in one row, in the order of the lookup's key fields, and then its request data.
 pub type EntityId = Vec<String>;
@@ -47,6 +53,11 @@ pub enum StoredRow {
     Missing(&'static str),
     /// The store did not answer, or answered with an error.
     Failed(Arc<str>),
+}
+
+impl StoredRow {
+    /// Stands for the row of an upstream call that has failed.
+    const UNANSWERED: Self = Self::Missing("the upstream model has not answered");
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -4,11 +4,12 @@
 use starling_engine::batching::request_rows::{RequestRows, group_rows, join};
 use starling_proto::inference::ModelInferRequest;
 
-use super::FeatureStores;
+use super::DefaultNames;
 use super::defaults::{LookupRecord, UsedDefaults};
 use super::fill::{FetchedRow, FetchedRows, FilledRequest};
 use super::tally::Tally;
 use crate::context::RequestContext;
+use crate::request::serve::InferenceInner;
 use crate::routing::router::Routed;
 use crate::scheduling::admission::AdmissionPermit;
 use crate::traffic::LookupOutcome;
@@ -27,11 +28,17 @@ struct RowDefaults {
     own: UsedDefaults,
     /// The defaults used for the inputs of all versions.
     all_versions: UsedDefaults,
+    /// The parameters that name the row's upstream predictions.
+    links: DefaultNames,
 }
 
 impl RowDefaults {
     fn new(filled: &FilledRequest, row: usize) -> Self {
-        Self { own: filled.own_defaults.for_row(row), all_versions: filled.defaults.for_row(row) }
+        Self {
+            own: filled.own_defaults.for_row(row),
+            all_versions: filled.defaults.for_row(row),
+            links: filled.links.parameters(row),
+        }
     }
 }
 
@@ -46,11 +53,11 @@ impl RowGroup {
     }
 
     pub(crate) fn record(&self, row: usize) -> LookupRecord {
-        let Some(RowDefaults { own, all_versions }) = self.defaults.get(row) else {
+        let Some(RowDefaults { own, all_versions, links }) = self.defaults.get(row) else {
             return LookupRecord::default();
         };
         let outcome = if own.is_empty() { LookupOutcome::Complete } else { LookupOutcome::Defaulted };
-        LookupRecord { outcome, defaults: all_versions.names() }
+        LookupRecord { outcome, defaults: [all_versions.names(), links.clone()].concat() }
     }
 
     /// The inputs of the version that got their default in this row.
@@ -59,7 +66,7 @@ impl RowGroup {
     }
 }
 
-impl FeatureStores {
+impl InferenceInner {
     /// Adds the `fetched` values to the rows, and groups the rows by schema. Rows that cannot get their inputs are left
     /// out, and the defaults of the others are counted in the metrics.
     pub(crate) async fn fill_rows(
@@ -94,7 +101,7 @@ impl FeatureStores {
         for (row, request) in requests.iter().enumerate() {
             // `known` lets `fetch` reuse the values that were already read from the store.
             let known = Some(FetchedRow { fetched, row, is_counted: false });
-            fetched_by_row.push(self.fetch(request, routed, context, permit, known).await.ok());
+            fetched_by_row.push(self.fetch_inputs(request, routed, &[context], permit, known).await.ok());
         }
 
         // Adds one row's inputs to its request. Returns its defaults and its metrics (`tally`), or `None` on failure.

@@ -70,7 +70,7 @@ fn the_lists_of_defaults_are_short() {
     defaults.add("tenure", &[], 9);
     defaults.add("income", &[4, 5], 9);
     let expected = [("starling_defaults", "age,income"), ("starling_default_rows", "0,3-5")];
-    assert_eq!(defaults.names(), expected.map(|(name, list)| (name, InferParameter::text(list))));
+    assert_eq!(defaults.names(), expected.map(|(name, list)| (name.to_owned(), InferParameter::text(list))));
     defaults.add("zip", &Vec::from_iter((0..10_000).step_by(2)), 10_000);
     let rows = defaults.names()[1].1.as_text().unwrap().to_owned();
     assert!(rows.len() < 2_100 && rows.ends_with(",..."), "{rows}");

@@ -160,7 +160,7 @@ fn within_bounds(
     // `subject` changes only the names of parameters that hold another value's original text. Those are left out.
     let own =
         own.filter(|(name, _)| parameters::is_logged(name) && written_parameters::subject(name) == *name);
-    let own = own.chain(defaults.iter().map(|(name, value)| (*name, value)));
+    let own = own.chain(defaults.iter().map(|(name, value)| (name.as_str(), value)));
     let mut own =
         Vec::from_iter(own.filter_map(|(name, value)| Some((name, value.parameter_choice.as_ref()?))));
     // The selection must not depend on the order of a hash map.

@@ -48,9 +48,13 @@ impl InferenceInner {
 
         // `list` is the order of the rows if the model ranks them, and `account` is the request's timer.
         let NodeResponse { mut response, notes: _, mut reply, list, serving_node, account, retried_on } =
-            answer
-                .map_err(|error| if may_quote { error.into_quoting() } else { error.into_description_only() })
-                .inspect_err(|error| self.error_texts.log(&routed, context.request_id, &logged_id, error))?;
+            answer.map_err(|error| {
+                let error = if may_quote { error } else { error.into_description_only() };
+                let for_caller = error.clone().into_quoting();
+                self.error_texts.log(&routed, context.request_id, &logged_id, &for_caller);
+                // A downstream model needs the description without the quotation for its own records.
+                if context.downstream.is_some() { error } else { for_caller }
+            })?;
         let version = retried_on.as_ref().unwrap_or(&routed.version);
         let model = routed.model.model.name.as_str();
 
@@ -119,7 +123,11 @@ impl InferenceInner {
             _ => response.model_version.clone_from(&version.ordinal_text),
         }
 
-        let is_quiet = context.quiet || routed.version.version.settings.quiet;
+        let is_quiet =
+            context.downstream.is_none() && (context.quiet || routed.version.version.settings.quiet);
+        if let Some(lookups) = lookups.filter(|lookups| !is_quiet && !lookups.links.is_empty()) {
+            lookups.links.name_in(&mut response);
+        }
         let decision_params =
             (!is_quiet).then_some(DecisionParameters { routed, served_by: serving_node, retried_on });
         Ok(Prediction { response, reply, decision_params, list, account, copies, memory })

@@ -24,14 +24,14 @@ pub(crate) const WAITERS_MAX: usize = 1_024;
 
 impl InferenceInner {
     /// `already_routed` is set if the request is one row of a batch of messages, and its version has been chosen.
-    pub(super) async fn route(
+    pub(crate) async fn route(
         &self,
         request: &mut ModelInferRequest,
         context: &RequestContext<'_>,
         already_routed: Option<&Routed>,
     ) -> Result<(AdmissionPermit, Routed), InferError> {
         parameters::remove_internal(request);
-        let permit = self.admission.enter(request)?;
+        let permit = self.admission.enter_as(request, context)?;
         if let Some(routed) = already_routed {
             return Ok((permit, routed.clone()));
         }

@@ -78,7 +78,7 @@ enum RowState {
 
 /// The state of one call of [`Inference::predict_rows`].
 struct Call<'a> {
-    inference: &'a Inference,
+    inner: &'a InferenceInner,
     request: &'a RequestRows,
     single_row_permits: Semaphore,
     emit: &'a (dyn Fn(RowsOutcome) + Sync),
@@ -104,8 +104,21 @@ impl Inference {
         contexts: &[RequestContext<'_>],
         emit: &(dyn Fn(RowsOutcome) + Sync),
     ) {
+        self.inner.predict_rows(request, contexts, &|_, _| {}, emit).await;
+    }
+}
+
+impl InferenceInner {
+    /// `on_routed` gets the index and the routing of each row that need not wait for it.
+    pub(crate) async fn predict_rows(
+        &self,
+        request: &RequestRows,
+        contexts: &[RequestContext<'_>],
+        on_routed: &(dyn Fn(usize, &Routed) + Sync),
+        emit: &(dyn Fn(RowsOutcome) + Sync),
+    ) {
         let call = Call {
-            inference: self,
+            inner: self,
             request,
             single_row_permits: Semaphore::new(CONCURRENT_SINGLE_ROWS_MAX),
             emit,
@@ -120,9 +133,10 @@ impl Inference {
 
         for (index, context) in contexts.iter().enumerate() {
             set_routing_key(&mut frame.parameters, key_of(context));
-            match self.inner.route_by_table(&frame, context, context.arrived) {
+            match self.route_by_table(&frame, context, context.arrived) {
                 Ok((routed, is_reliable)) if is_reliable && context.min_epoch.is_none() => {
-                    self.inner.input_health.observe(&routed.model, context, || request.take(&[index]));
+                    on_routed(index, &routed);
+                    self.input_health.observe(&routed.model, context, || request.take(&[index]));
                     let key = (routed.version.id, routed.decision.epoch, routed.rollout().is_some());
                     groups.entry(key).or_default().push(Row { index, context, routed });
                 }
@@ -152,7 +166,7 @@ impl<'a> Call<'a> {
         // Time spent waiting for earlier rows must not count as the version's latency.
         let context = RequestContext { arrived: Instant::now(), ..context.clone() };
         let response =
-            Box::pin(self.inference.predict_as(request, &context, routed, fetched.as_ref(), None)).await;
+            Box::pin(self.inner.predict_as(request, &context, routed, fetched.as_ref(), None)).await;
         (self.emit)(RowsOutcome::Alone(index, response));
     }
 
@@ -175,7 +189,7 @@ impl<'a> Call<'a> {
 
     /// Serves the rows of one version: first in shared runs, then one by one those that have no outcome yet.
     async fn serve_group(&self, rows: &[Row<'a>]) {
-        let inner = &*self.inference.inner;
+        let inner = self.inner;
         let Row { routed, context, .. } = &rows[0];
         let has_lookups = routed.model.schema.has_lookups();
         let run_rows = inner.board.view().max_batch(routed.version.id).unwrap_or(1).max(1) as usize;
@@ -185,7 +199,7 @@ impl<'a> Call<'a> {
             Some(prepared) if run_rows > 1 => Some(prepared),
             _ => None,
         };
-        let mut permit = match inner.admission.enter(&request) {
+        let mut permit = match inner.admission.enter_as(&request, context) {
             Ok(permit) if rows.len() > 1 => Some(permit),
             _ => None,
         };
@@ -193,7 +207,8 @@ impl<'a> Call<'a> {
         // Rows that run alone still share the round trip to the stores.
         let fetched = match &mut permit {
             Some(permit) if has_lookups => {
-                inner.feature_stores.fetch(&request, routed, context, permit, None).await.ok()
+                let contexts = Vec::from_iter(rows.iter().map(|row| row.context));
+                inner.fetch_inputs(&request, routed, &contexts, permit, None).await.ok()
             }
             _ => None,
         };
@@ -202,10 +217,7 @@ impl<'a> Call<'a> {
         if let (Some(prepared), Some(mut permit)) = (prepared, permit) {
             let groups = match &fetched {
                 Some(fetched) => {
-                    inner
-                        .feature_stores
-                        .fill_rows(request, rows.len(), fetched, routed, context, &mut permit)
-                        .await
+                    inner.fill_rows(request, rows.len(), fetched, routed, context, &mut permit).await
                 }
                 None if has_lookups => Vec::new(),
                 None => Vec::from_iter(RowGroup::all(request, rows.len())),

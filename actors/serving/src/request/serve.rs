@@ -163,7 +163,7 @@ impl Inference {
         request: Box<ModelInferRequest>,
         context: &'a RequestContext<'_>,
     ) -> impl Future<Output = Result<Prediction, InferError>> + Send + 'a {
-        self.predict_as(request, context, None, None, None)
+        self.inner.predict_as(request, context, None, None, None)
     }
 
     /// Like [`Self::predict`], for a request to `/infer`. Only a model with the setting `mlserver` keeps the `json`.
@@ -173,11 +173,13 @@ impl Inference {
         context: &'a RequestContext<'_>,
         json: Option<JsonBody>,
     ) -> impl Future<Output = Result<Prediction, InferError>> + Send + 'a {
-        self.predict_as(request, context, None, None, json)
+        self.inner.predict_as(request, context, None, None, json)
     }
+}
 
-    /// Like [`Self::predict`], but reuses the routing and the values fetched from feature stores, if they are given.
-    pub(super) async fn predict_as(
+impl InferenceInner {
+    /// Like [`Inference::predict`], but reuses the routing and the values fetched from feature stores, if they are given.
+    pub(crate) async fn predict_as(
         &self,
         mut request: Box<ModelInferRequest>,
         context: &RequestContext<'_>,
@@ -185,31 +187,32 @@ impl Inference {
         fetched: Option<&FetchedRow<'_>>,
         json: Option<JsonBody>,
     ) -> Result<Prediction, InferError> {
-        let inner = &*self.inner;
-        let refused = |error: &InferError| inner.metrics.refused(error);
+        let refused = |error: &InferError| self.metrics.refused(error);
         let (mut permit, routed) =
-            inner.route(&mut request, context, already_routed).await.inspect_err(refused)?;
+            self.route(&mut request, context, already_routed).await.inspect_err(refused)?;
         // A row that is already routed has been observed together with the others.
         if already_routed.is_none() {
-            inner.input_health.observe(&routed.model, context, || ModelInferRequest::clone(&request));
+            self.input_health.observe(&routed.model, context, || ModelInferRequest::clone(&request));
         }
-        let prepared = match inner.prepare(&mut request, context, &routed, &mut permit, fetched, json).await {
+        let prepared = match self.prepare(&mut request, context, &routed, &mut permit, fetched, json).await {
             Ok(prepared) => prepared,
             Err(error) => {
-                Box::pin(inner.record_unprepared(*request, context, &routed, &error)).await;
-                return Err(error);
+                // The error of an upstream model may quote fields that this model must not keep.
+                let description = error.clone().into_description_only();
+                Box::pin(self.record_unprepared(*request, context, &routed, &description)).await;
+                return Err(if context.downstream.is_some() { error } else { error.into_quoting() });
             }
         };
         let run = context.for_run(context.arrived + prepared.lookup_time(), &prepared.facts);
         let facts = RequestFacts { context, routed: &routed, prepared: &prepared, run: &run };
-        let mut open = inner.open_record(&request, facts, prepared.lookup_record());
-        let answer = inner.run(request, facts, &mut open.count).await;
+        let mut open = self.open_record(&request, facts, prepared.lookup_record());
+        let answer = self.run(request, facts, &mut open.count).await;
         let answer = answer.map_err(|error| record::for_caller(error, context));
         let latency = run.arrived.elapsed();
         if let Ok(answer) = &answer {
             open.count.scan(&answer.response);
         }
         let answer = open.record(latency, answer.as_ref()).await.and(answer);
-        inner.respond(answer, latency, context, routed, prepared).await
+        self.respond(answer, latency, context, routed, prepared).await
     }
 }

@@ -17,6 +17,7 @@ use super::lease::Lease;
 use super::routed_rollout::RoutedRollout;
 use super::routed_rules::{KnownConditions, RoutedRule, RoutedShadow};
 use crate::input_health::ModelCallers;
+use crate::lookups::DefaultStreaks;
 use crate::request_schema::ranking::RankScoreError;
 use crate::request_schema::recent_fields::RecentFields;
 use crate::request_schema::{DeclaredFields, RequestSchema, declared};
@@ -117,6 +118,7 @@ pub struct RoutedModel {
     pub(crate) has_imported_numbers: bool,
     pub(crate) recent_fields: Arc<RecentFields>,
     pub(crate) callers: Arc<ModelCallers>,
+    pub(crate) default_streaks: DefaultStreaks,
     by_ordinal: HashMap<Ordinal, Arc<RoutedVersion>>,
     by_label: HashMap<String, Arc<RoutedVersion>>,
 }
@@ -192,6 +194,7 @@ impl RoutedModel {
             recent_fields: same_model
                 .map_or_else(Arc::default, |previous| Arc::clone(&previous.recent_fields)),
             callers: same_model.map_or_else(Arc::default, |previous| Arc::clone(&previous.callers)),
+            default_streaks: DefaultStreaks::default(),
             by_ordinal,
             by_label,
         };
@@ -396,6 +399,10 @@ impl RoutingTable {
         let downstream =
             updated_list(&self.downstream, |model| model.declared.upstream_models().next().is_some());
         Some(Self { state: state.clone(), by_name, fenced, downstream, lease: self.lease.inherited() })
+    }
+
+    pub(crate) fn downstream(&self) -> &[Arc<RoutedModel>] {
+        &self.downstream
     }
 
     /// The state from which the table was made. Parts that do not concern routing may be out of date.

@@ -10,6 +10,8 @@ use starling_engine::error::Overload;
 use starling_proto::inference::{InferTensorContents, ModelInferRequest};
 use tokio::sync::Notify;
 
+use crate::context::RequestContext;
+
 /// Delay that a client refused for lack of memory should wait before it tries again. It allows time for large
 /// requests to finish and release their memory.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -36,6 +38,8 @@ pub struct Admission {
 pub struct AdmissionPermit {
     admission: Arc<Admission>,
     bytes: u64,
+    /// It belongs to an upstream call of a request that was alone.
+    is_unlimited: bool,
 }
 
 /// Memory for a request that is still being received, released when this is dropped. The complete request is
@@ -47,6 +51,11 @@ pub struct ReceivePermit {
 }
 
 impl AdmissionPermit {
+    /// Whether no other request holds memory.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.is_unlimited || self.admission.bytes.load(Ordering::Relaxed) == self.bytes
+    }
+
     /// Reserves memory for the body that is passed together with the tensors, if there is one.
     pub(crate) fn reserve_body_memory(
         &mut self,
@@ -62,7 +71,8 @@ impl AdmissionPermit {
     pub(crate) fn grow(&mut self, bytes: u64) -> Result<(), InferError> {
         let admission = &self.admission;
         let held_bytes = std::mem::take(&mut self.bytes);
-        if !admission.exchange(held_bytes, held_bytes + bytes, admission.max_bytes) {
+        let max_bytes = if self.is_unlimited { u64::MAX } else { admission.max_bytes };
+        if !admission.exchange(held_bytes, held_bytes + bytes, max_bytes) {
             return Err(admission.no_memory(bytes));
         }
         self.bytes = held_bytes + bytes;
@@ -110,7 +120,7 @@ impl Admission {
         // The request is counted before the check, so that a caller who closes the admission and then counts
         // misses none.
         self.inside.inc();
-        let mut admitted = AdmissionPermit { admission: Arc::clone(self), bytes: 0 };
+        let mut admitted = AdmissionPermit { admission: Arc::clone(self), bytes: 0, is_unlimited: false };
         if self.is_closed() {
             return Err(InferError::Unavailable("node is shutting down; ask another node".to_owned()));
         }
@@ -120,6 +130,17 @@ impl Admission {
         }
         admitted.bytes = bytes;
         Ok(admitted)
+    }
+
+    /// Like [`Self::enter`], but an upstream call is part of a request that is admitted already and has its tensors.
+    pub(crate) fn enter_as(
+        self: &Arc<Self>,
+        request: &ModelInferRequest,
+        context: &RequestContext<'_>,
+    ) -> Result<AdmissionPermit, InferError> {
+        let Some(downstream) = &context.downstream else { return self.enter(request) };
+        self.inside.inc();
+        Ok(AdmissionPermit { admission: Arc::clone(self), bytes: 0, is_unlimited: downstream.is_alone })
     }
 
     /// Starts the reservation for a request that a client has begun to send. Nothing is reserved yet.

@@ -129,9 +129,7 @@ pub(super) async fn check_delete(
 }
 
 fn require_lookups(inputs: &Inputs, state: &State) -> Result<(), Status> {
-    let names: std::collections::BTreeSet<&str> =
-        inputs.0.values().map(|binding| binding.lookup.as_str()).collect();
-    for name in names {
+    for name in inputs.lookups() {
         let Some(resource) = all_of::<Lookup>(state).find(|lookup| lookup.key.name.as_str() == name) else {
             let suggestion =
                 did_you_mean(name, all_of::<Lookup>(state).map(|lookup| lookup.key.name.as_str()));

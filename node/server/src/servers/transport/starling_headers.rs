@@ -65,6 +65,7 @@ pub(crate) fn request_context<'a>(
         input_sources: parameters.mapped,
         is_self_test: false,
         is_trial: false,
+        downstream: None,
         as_sent: SentDetails::default(),
         quiet: parameters.quiet || text(headers, &QUIET)?.is_some_and(|quiet| quiet == "true"),
     })

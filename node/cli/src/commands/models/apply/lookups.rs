@@ -50,8 +50,11 @@ pub async fn unknown_lookup(
         lookups.iter().any(|one| one.name == name) || declared.iter().any(declares_lookup)
     };
     Ok(changed.into_iter().find_map(|document| {
-        let lookup =
-            bindings(&document.text).0.into_values().find(|binding| !exists(&binding.lookup))?.lookup;
+        let lookup = bindings(&document.text)
+            .0
+            .into_values()
+            .find(|binding| binding.model.is_none() && !exists(&binding.lookup))?
+            .lookup;
         let model = &document.key.name;
         let suggestion = did_you_mean(&lookup, lookups.iter().map(|one| one.name.as_str()));
         Some(format!(

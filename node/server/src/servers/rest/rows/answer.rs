@@ -13,7 +13,7 @@ use starling_api::json_rows::{
 use starling_api::rest::encode::{DecisionFields, Encoded};
 use starling_domain::Ordinal;
 use starling_domain::models::DataType;
-use starling_engine::parameters::RANKED_ROWS;
+use starling_engine::parameters::{RANKED_ROWS, UPSTREAM};
 use starling_engine::remote::Envelope;
 use starling_engine::remote::contract::{RequestForm, ResponseShape, RowsLayout};
 use starling_engine::tensor::respond::{JSON_PARAMETER, MLFLOW_FORM_PARAMETER, marked_contents};
@@ -414,7 +414,9 @@ impl<'a> Notes<'a> {
                 ParameterChoice::StringParam(factors) if name == FACTORS => {
                     notes.factors = explanations_by_row(factors)
                 }
-                ParameterChoice::StringParam(text) if name != RANKED_ROWS => notes.texts.push((name, text)),
+                ParameterChoice::StringParam(text) if name != RANKED_ROWS && name != UPSTREAM => {
+                    notes.texts.push((name, text))
+                }
                 _ => {}
             }
         }
