@@ -6,6 +6,7 @@ pub mod catalog;
 pub mod notifier;
 pub mod retention;
 pub mod teams;
+pub mod upstream;
 
 /// [`test_states`] is shared with the tests of `starling-serving`.
 #[cfg(test)]

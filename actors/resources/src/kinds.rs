@@ -100,6 +100,12 @@ impl KindInfo {
         }
     }
 
+    /// Replaces the kind's own findings.
+    #[must_use]
+    pub const fn with_findings(self, findings: &'static [(&'static str, Probe)]) -> Self {
+        Self { findings, ..self }
+    }
+
     /// The field of a model's manifest that declares resources of this kind, if there is one.
     pub fn model_field(&self) -> Option<&'static str> {
         ModelSetting::from_kind(self.name).map(|setting| setting.field)

@@ -23,7 +23,7 @@ use super::routing::decision_ids::DecisionSerial;
 use super::routing::router::Routed;
 use super::routing::routing_table::RoutedVersion;
 use super::traffic::request_metrics::code_of;
-use crate::context::{RequestContext, RoutingKey};
+use crate::context::{Downstream, RequestContext, RoutingKey};
 use crate::lookups::DefaultNames;
 use crate::request_schema::ranking::ServedList;
 use crate::versions::node_response::NodeResponse;
@@ -180,6 +180,8 @@ pub struct InferenceLogger {
     held: DeferredCounts<CaptureEntry, HELD_BYTES_MAX>,
     /// Limits the groups that are being written to `GROUPS_AT_ONCE`.
     group_permits: Arc<Semaphore>,
+    /// The rules that upstream calls have got. The sink caches its work by the address of the rules.
+    narrowed: parking_lot::Mutex<Vec<Arc<CaptureRules>>>,
 }
 
 impl Default for InferenceLogger {
@@ -190,6 +192,7 @@ impl Default for InferenceLogger {
             sink: OnceLock::new(),
             held: DeferredCounts::default(),
             group_permits,
+            narrowed: parking_lot::Mutex::default(),
         }
     }
 }
@@ -198,6 +201,7 @@ impl InferenceLogger {
     /// Replaces the rules. The keys are model ids.
     pub fn set_rules(&self, rules: HashMap<u64, Arc<CaptureRules>>) {
         self.rules.store(Arc::new(rules));
+        self.narrowed.lock().clear();
     }
 
     /// Sets the destination. Only the first call has an effect.
@@ -215,7 +219,10 @@ impl InferenceLogger {
         arrived: Instant,
         defaults: DefaultNames,
     ) -> Option<Box<PendingLogEntry<'a>>> {
-        let rules = self.rules_for(&routed.decision)?;
+        let mut rules = self.rules_for(&routed.decision)?;
+        if let Some(downstream) = &context.downstream {
+            rules = self.narrowed_by(downstream, rules, routed);
+        }
         let sink = &**self.sink.get()?;
         let request = Some(MessageCopy::from_request(request));
         Some(Box::new(PendingLogEntry {
@@ -229,6 +236,35 @@ impl InferenceLogger {
             routed,
             arrived,
         }))
+    }
+
+    /// Also drops the fields that a downstream model's log hides, unless both logs hash them.
+    fn narrowed_by(
+        &self,
+        downstream: &Downstream,
+        rules: Arc<CaptureRules>,
+        routed: &Routed,
+    ) -> Arc<CaptureRules> {
+        let schema = &routed.version.schema;
+        let is_only_an_output =
+            |name: &String| !schema.knows(name) && schema.outputs.iter().any(|it| it.name == *name);
+        let hidden = downstream
+            .dropped
+            .iter()
+            .chain(downstream.hashed.iter().filter(|name| !rules.hash.contains(name)));
+        let added = Vec::from_iter(
+            hidden.filter(|name| !rules.drop.contains(name) && !is_only_an_output(name)).cloned(),
+        );
+        if added.is_empty() {
+            return rules;
+        }
+        let wanted = CaptureRules { drop: [&rules.drop[..], &added].concat(), ..CaptureRules::clone(&rules) };
+        let mut known = self.narrowed.lock();
+        let index = known.iter().position(|known| **known == wanted).unwrap_or_else(|| {
+            known.push(Arc::new(wanted));
+            known.len() - 1
+        });
+        Arc::clone(&known[index])
     }
 
     /// Rules for recording this decision; `None` if it is not recorded. The result is the same on every node.

@@ -37,18 +37,20 @@ pub(super) async fn find(
     let SearchResult { is_recorded, missing, requests, with_lost_key } =
         find_rows(&tables, &rows, &condition).await?;
     let count = requests.len() as u64;
-    let matched = |(decision, FoundRequest { request_id, time, rows, item_keys, has_other_rows })| {
-        (
-            decision,
-            MatchedRequest {
-                request_id,
-                time,
-                count: rows.len() as u64,
-                rows: has_other_rows.then_some(rows),
-                item_keys,
-            },
-        )
-    };
+    let matched =
+        |(decision, FoundRequest { request_id, time, rows, item_keys, has_other_rows, upstream })| {
+            (
+                decision,
+                MatchedRequest {
+                    request_id,
+                    time,
+                    count: rows.len() as u64,
+                    rows: has_other_rows.then_some(rows),
+                    item_keys,
+                    upstream,
+                },
+            )
+        };
     let requests = requests.into_iter().map(matched).collect();
 
     let found = MatchedDecisions { is_recorded, missing, requests, ids: condition.ids(), with_lost_key };

@@ -18,6 +18,7 @@ use starling_resources::mlserver::MlServer;
 use starling_resources::model_env::Env;
 use starling_resources::pass_through::PassThrough;
 use starling_resources::ranking::Ranking;
+use starling_resources::signals::{Monitored, Probe};
 use starling_resources::tokens::Token;
 use starling_resources::{KindInfo, Subject};
 
@@ -25,6 +26,10 @@ pub use self::controllers::ResourceControllers;
 use crate::automations::{Automation, Template};
 use crate::retention::VersionRetention;
 use crate::teams::Team;
+
+/// The rules for upstream models need kinds that the crate of `Inputs` does not know.
+const INPUTS_FINDINGS: &[(&str, Probe)] =
+    &[Inputs::FINDINGS[0], (Inputs::FINDINGS[0].0, crate::upstream::unusable_bindings), Inputs::FINDINGS[1]];
 
 /// Every kind, in the order in which they are listed.
 pub const KINDS: &[KindInfo] = &[
@@ -41,7 +46,7 @@ pub const KINDS: &[KindInfo] = &[
     KindInfo::new::<PassThrough>(),
     KindInfo::new::<DriftReference>(),
     KindInfo::new::<Lookup>(),
-    KindInfo::new::<Inputs>(),
+    KindInfo::new::<Inputs>().with_findings(INPUTS_FINDINGS),
     KindInfo::new::<Remote>(),
     KindInfo::new::<Ranking>(),
     KindInfo::new::<VersionRetention>(),

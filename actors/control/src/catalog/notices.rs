@@ -3,6 +3,7 @@
 use serde_json::Value;
 use starling_connectors::contacts::Contact;
 use starling_connectors::contacts::outbox::CONTACT;
+use starling_connectors::lookups::Inputs;
 use starling_connectors::remotes::Remote;
 use starling_domain::{ResourceKey, State};
 use starling_monitoring::alerts::{self, Alert, Silence};
@@ -34,6 +35,7 @@ pub fn on_apply(key: &ResourceKey, document: &str, state: &State) -> Option<Stri
         Capture::NAME if BUILT_IN_TABLES.contains(&name) => Some(format!(
             "model {name} has the name of a built-in SQL table; in a query, \"{name}\" in double quotes is the inference log of the model, and {name} without quotes is the built-in table"
         )),
+        Inputs::NAME => crate::upstream::rollback_notice(state, name),
         Capture::NAME if name == "labels" => Some(
             "model labels has the name of a built-in SQL table; in a query, labels is the inference log of the model, and _labels is the built-in table".to_owned(),
         ),

@@ -23,6 +23,8 @@ pub(super) enum KeepReason {
     Rollback,
     Job(String),
     Automation(String),
+    /// A binding of a downstream model pins the version. That model may be another team's, so it is not named.
+    Binding,
     Manifest,
     /// The version is loaded or about to be, for example because callers request it by name.
     Loaded,
@@ -42,6 +44,7 @@ impl fmt::Display for KeepReason {
             Self::Rollback => write!(f, "needed for a rollback"),
             Self::Job(name) => write!(f, "used by job {name}"),
             Self::Automation(name) => write!(f, "used by automation {name}"),
+            Self::Binding => write!(f, "pinned by a downstream model"),
             Self::Manifest => write!(f, "in the manifest"),
             Self::Loaded => write!(f, "loaded"),
             Self::Field(name) => write!(f, "the last one that takes '{name}'"),
@@ -51,7 +54,7 @@ impl fmt::Display for KeepReason {
     }
 }
 
-/// The versions that jobs, streams and automations use, by model.
+/// The versions that jobs, streams, automations and bindings use, by model.
 #[derive(Default)]
 pub(super) struct Uses(BTreeMap<String, Vec<(VersionRef, KeepReason)>>);
 
@@ -84,6 +87,11 @@ impl Uses {
                 newest.map(VersionRef::Label),
                 KeepReason::Automation(resource.key.name.to_string()),
             );
+        }
+
+        for binding in crate::upstream::uses(state).into_iter().map(|it| it.binding) {
+            let version = binding.version.and_then(|version| version.parse().ok());
+            uses.add(&binding.model.unwrap_or_default(), version, KeepReason::Binding);
         }
 
         uses

@@ -11,7 +11,7 @@ use super::worker_protocol::{MatchedDecisions, MatchedRequest};
 use crate::feedback::label::REQUEST_ID_BYTES_MAX;
 
 /// Maximum number of rows in one erasure. It limits the size of the message and of the SQL built from it.
-const ROWS_AT_ONCE: usize = 10_000;
+pub(super) const ROWS_AT_ONCE: usize = 10_000;
 /// Maximum number of terms that one condition joins with `OR`. An `IN` list counts as one term.
 const ALTERNATIVES_MAX: usize = 128;
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use starling_domain::{ModelName, NodeId};
 use starling_raft::atomic_file;
 use starling_serving::erasure::{ErasedRow, Erasure};
+use starling_serving::request_schema::upstream::LINE_MAX;
 use uuid::Uuid;
 
 use super::copies::copy_space::Spare;
@@ -22,7 +23,7 @@ use super::hashing::hash_keys;
 use super::node_log::{InferenceLog, InferenceLogError, InferenceLogInner, table, work};
 use super::stores::{ErasedCounts, Origin, Store};
 use super::worker_protocol::{LogWork, MatchedDecisions, RowFilter};
-use super::{erased_rows, peers};
+use super::{erased_rows, peers, upstream_rows};
 
 /// Subfolder of the inference log with the erasures that other nodes still have to carry out.
 const PENDING_FOLDER: &str = "owed";
@@ -72,14 +73,49 @@ type Problems = BTreeMap<NodeId, String>;
 impl InferenceLog {
     /// Erases a model's rows for which the condition holds, and everything that belongs to them, from every store of
     /// all nodes. If a node may still have some of them, the other nodes are erased anyway and an error is returned.
+    ///
+    /// Also erases the linked rows of upstream models, and returns their numbers by model.
     pub async fn forget(
         &self,
         model: &ModelName,
         condition: String,
+    ) -> Result<(ErasedCounts, BTreeMap<String, u64>), InferenceLogError> {
+        let mut upstream = BTreeMap::new();
+        let counts = self.forget_in_line(model.as_str(), condition, 1, &mut upstream).await?;
+        Ok((counts, upstream))
+    }
+
+    /// `depth` is the position of `model` in its line of models.
+    async fn forget_upstream(
+        &self,
+        matched: &MatchedDecisions,
+        depth: usize,
+        upstream: &mut BTreeMap<String, u64>,
+    ) -> Result<(), InferenceLogError> {
+        let state = self.record.consensus.applied().state;
+        let linked = if depth < LINE_MAX { upstream_rows::conditions(&state, matched) } else { Vec::new() };
+        let mut outcome = Ok(());
+        for (model, condition) in linked {
+            match Box::pin(self.forget_in_line(&model, condition, depth + 1, upstream)).await {
+                Ok(counts) => {
+                    *upstream.entry(model).or_default() +=
+                        counts.get(&Store::Predictions).copied().unwrap_or_default()
+                }
+                Err(error) => outcome = Err(error),
+            }
+        }
+        outcome
+    }
+
+    async fn forget_in_line(
+        &self,
+        model: &str,
+        condition: String,
+        depth: usize,
+        upstream: &mut BTreeMap<String, u64>,
     ) -> Result<ErasedCounts, InferenceLogError> {
         let inner = &self.record;
         let this_node = self.record.consensus.node_id();
-        let model = model.as_str();
 
         // Find the matching rows on all reachable members. Non-voting nodes go first, because they pass their journals
         // on to the ordinary ones.
@@ -105,6 +141,14 @@ impl InferenceLog {
         if unknown_column.is_some() {
             matched.requests.clear();
             matched.ids.retain(|(column, _)| matched.missing.contains(column));
+        }
+
+        // The matches are the only way to the upstream rows, so they stay for another try. With a missing node, which
+        // fails this command anyway, the other nodes are erased all the same.
+        if let Err(error) = self.forget_upstream(&matched, depth, upstream).await
+            && problems.is_empty()
+        {
+            return Err(error);
         }
 
         // Other requests may share a request id with the matches. Their times decide which labels belong to whom.

@@ -40,6 +40,7 @@ mod table_choice;
 mod table_writer;
 pub mod unmatched_names;
 mod upkeep;
+pub mod upstream_rows;
 pub mod worker_protocol;
 
 pub use backgrounds::VersionBackground;

@@ -351,6 +351,7 @@ async fn follow_captures(record: Arc<InferenceLogInner>) {
 pub(super) fn captures(state: &State) -> impl Iterator<Item = (String, Capture)> {
     all_of::<Capture>(state).filter_map(|resource| {
         let mut capture: Capture = spec_of(resource)?;
+        super::upstream_rows::hide_outputs(state, resource.key.name.as_str(), &mut capture);
         let redacts_fields = !capture.drop.is_empty() || !capture.hash.is_empty();
         // A version with a contract replaces another service, and may have its own names for that service's inputs. A
         // redacted input must be redacted under those names too.

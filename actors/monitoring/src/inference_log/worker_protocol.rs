@@ -253,6 +253,9 @@ pub struct MatchedRequest {
     /// For the rows that a ranking has returned, the hash by which labels name them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub item_keys: BTreeMap<u32, String>,
+    /// The prediction ids of the request's upstream calls.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub upstream: BTreeSet<String>,
 }
 
 impl MatchedDecisions {

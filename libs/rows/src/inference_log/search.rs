@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use datafusion::arrow::array::{Array, AsArray, BooleanArray, RecordBatch};
 use datafusion::arrow::compute::{cast, concat, prep_null_mask_filter};
 use datafusion::arrow::datatypes::{DataType, Int64Type, Schema, UInt32Type};
+use datafusion::functions::core::expr_fn::get_field;
 use datafusion::functions_aggregate::expr_fn::{count, max, min};
 use datafusion::logical_expr::{Expr, ident, lit};
 use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
@@ -15,9 +16,12 @@ use futures::StreamExt;
 use super::condition::{RowCondition, TableCondition, refusal};
 use super::missing::parse_condition;
 use super::query::{context, files_table};
-use super::requests::InferenceLogRows;
+use super::requests::{InferenceLogRows, fields_of};
 use super::table::InferenceLogTable;
 use crate::RowsError;
+
+/// The parameters with the prediction ids of upstream calls begin with this.
+const UPSTREAM_ID_PREFIX: &str = "starling_upstream_id_";
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct SearchResult {
@@ -43,6 +47,8 @@ pub struct FoundRequest {
     /// If the request ranked items: by row, the hashed id of each returned item. Labels name an item by this hash.
     pub item_keys: BTreeMap<u32, String>,
     pub has_other_rows: bool,
+    /// The prediction ids of the request's upstream calls.
+    pub upstream: BTreeSet<String>,
 }
 
 /// Searches the tables, and the rows that are not in a table yet. Fails if the condition would miss hashed
@@ -237,6 +243,31 @@ impl SearchResult {
         Ok(parse_condition(rows, &predicate.sql)?)
     }
 
+    async fn add_upstream_ids(&mut self, rows: &DataFrame, predicate: &Expr) -> Result<(), RowsError> {
+        let parameters = fields_of(rows.schema().inner(), "parameters").iter().map(|field| field.name());
+        let ids = parameters.filter(|name| name.starts_with(UPSTREAM_ID_PREFIX));
+        let ids = Vec::from_iter(ids.map(|name| get_field(ident("parameters"), name.as_str())));
+        if ids.is_empty() {
+            return Ok(());
+        }
+        // A large request has its parameters only in the first row.
+        let wanted = rows.clone().filter(predicate.clone().or(ident("row").eq(lit(0))))?;
+        let mut batches = wanted.select([vec![ident("decision")], ids].concat())?.execute_stream().await?;
+        while let Some(batch) = batches.next().await {
+            let batch = batch?;
+            let decisions = cast(batch.column(0), &DataType::Utf8)?;
+            for ids in &batch.columns()[1..] {
+                let ids = cast(ids, &DataType::Utf8)?;
+                for (decision, id) in decisions.as_string::<i32>().iter().zip(ids.as_string::<i32>()) {
+                    if let Some(request) = decision.and_then(|decision| self.requests.get_mut(decision)) {
+                        request.upstream.extend(id.map(str::to_owned));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
     async fn add(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<(), RowsError> {
         let predicate = self.predicate(rows, condition).await?;
         let columns = ["decision", "request_id", "time", "row"].map(ident).into_iter();
@@ -269,6 +300,8 @@ impl SearchResult {
         if !has_any {
             return Ok(());
         }
+
+        self.add_upstream_ids(rows, &predicate).await?;
 
         // Marks the requests that also have rows that do not match. All rows of a request are in this table.
         let others = rows.clone().filter(predicate.is_not_true())?.select([ident("decision")])?;

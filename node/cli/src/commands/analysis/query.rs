@@ -101,11 +101,18 @@ pub struct ForgetArgs {
 /// Erases rows, and prints how much was removed from each store.
 pub async fn forget(server: &str, args: ForgetArgs) -> Result<(), CliError> {
     let request = ForgetRequest { model: args.model.clone(), condition: args.r#where };
-    let ForgetResponse { rows, stores } = admin(server).await?.forget(request).await?.into_inner();
+    let ForgetResponse { rows, stores, connected_logs } =
+        admin(server).await?.forget(request).await?.into_inner();
     let erased = if rows == 1 { "row was erased" } else { "rows were erased" };
     output::print_done(&format!("inference log of {}: {rows} {erased}", args.model))?;
     for store in stores {
         output::print_done(&format!("{}: {}", store.name, store.erased))?;
+    }
+    if !connected_logs.is_empty() {
+        output::note(&format!(
+            "note: these connected models have logs too: {}; only the upstream rows that the erased rows name are gone, so search them as well",
+            connected_logs.join(", ")
+        ));
     }
     output::note(NOT_SEARCHED_NOTE);
     Ok(())

@@ -10,6 +10,7 @@ use clap::Subcommand;
 use futures::StreamExt;
 use serde_json::Value;
 use starling_api::client::connection::new_request_id;
+use starling_connectors::lookups::Inputs;
 use starling_control::catalog::KINDS;
 use starling_control::teams::Team;
 use starling_monitoring::alerts::{Alert, Silence};
@@ -155,7 +156,7 @@ async fn test(server: &str, documents: &[String], contacts: bool) -> Result<(), 
 /// all documents are written, because one may provide what another needs.
 pub(crate) async fn warn_about(server: &str, documents: &[Document]) -> Result<(), CliError> {
     let may_warn = |resource: &&Document| {
-        [Alert::NAME, Silence::NAME, Capture::NAME, PassThrough::NAME, Team::NAME]
+        [Alert::NAME, Silence::NAME, Capture::NAME, Inputs::NAME, PassThrough::NAME, Team::NAME]
             .contains(&resource.key.kind.as_str())
     };
     if !documents.iter().any(|resource| may_warn(&resource)) {

@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::release_checks::recent_fields::{self, WINDOW_TEXT};
 use super::resources::{find_visible, key};
-use super::{Caller, invalid, lists};
+use super::{Caller, invalid, lists, upstream};
 use crate::servers::node::RunningNode;
 
 /// Maximum number of fields in a response. Values are truncated too, so a response fits gRPC's usual size limit.
@@ -96,6 +96,7 @@ pub(super) async fn check_put(
             if !is_dry_run {
                 require_lookups(&inputs, &state)?;
             }
+            upstream::check_bindings(running, &state, name, Some(spec(document)?), timeout).await?;
             let Some(model) = state.models.get(name) else { return Ok(()) };
             if let Some(reason) = inputs.invalid_default(&RequestSchema::from_state(&state, model, None)) {
                 return Err(Status::invalid_argument(reason));
@@ -106,12 +107,16 @@ pub(super) async fn check_put(
     }
 }
 
-/// Refuses to delete a lookup that a model uses.
+/// Refuses to delete a lookup that a model uses, or bindings whose fields callers still send.
 pub(super) async fn check_delete(
     running: &RunningNode,
     key: &ResourceKey,
     timeout: Duration,
 ) -> Result<(), Status> {
+    if key.kind.as_str() == Inputs::NAME {
+        let state = lists::state(running, false, timeout).await?.state;
+        return upstream::check_bindings(running, &state, key.name.as_str(), None, timeout).await;
+    }
     if key.kind.as_str() != Lookup::NAME {
         return Ok(());
     }

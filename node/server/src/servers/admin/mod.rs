@@ -22,6 +22,7 @@ mod rollouts;
 mod streams;
 mod team_conflicts;
 mod team_permissions;
+pub(in crate::servers) mod upstream;
 mod versions;
 mod writes;
 
@@ -264,6 +265,7 @@ impl AdminService {
     async fn delete(&self, caller: Caller, write: writes::AdminWrite, force: bool) -> Result<WriteResponse> {
         let node = self.node.clone();
         self.on_control(self.write_timeout(&caller), async move {
+            upstream::check_deletion(&node.running()?.consensus.applied().state, &caller, &write.command)?;
             new_inputs::check_deletion(node.running()?, &caller, &write.command).await?;
             if !force {
                 audited::check_deletion(node.running()?, &caller, &write).await?;
@@ -378,8 +380,16 @@ impl AdminService {
     ) -> Result<RequestSchemaResponse> {
         let RequestSchemaRequest { model, version } = &request;
         caller.models.check(model)?;
-        let schema = self.node.running()?.inference.request_schema(model, version);
-        Ok(schema.map_err(|error| infer_status(&error))?.to_wire())
+        let running = self.node.running()?;
+        let schema =
+            running.inference.request_schema(model, version).map_err(|error| infer_status(&error))?;
+        let state = running.consensus.applied().state;
+        let downstream = upstream::downstream_names(&starling_control::upstream::uses_of(&state, model));
+        let scope = super::auth::scope::Scope { state: &state, models: &caller.models };
+        Ok(RequestSchemaResponse {
+            downstream_models: upstream::visible_names(scope, downstream),
+            ..schema.to_wire()
+        })
     }
 
     async fn list_errors(&self, caller: Caller, request: ListErrorsRequest) -> Result<ListErrorsResponse> {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use starling_connectors::contacts::outbox::CONTACT;
+use starling_connectors::lookups::{Binding, Inputs};
 use starling_control::retention::VersionRetention;
 use starling_control::teams::Team;
 use starling_jobs::Job;
@@ -29,6 +30,7 @@ pub(super) const MEMBER_KINDS: &[&str] = &[
     Env::NAME,
     Envelope::NAME,
     Factors::NAME,
+    Inputs::NAME,
     Job::NAME,
     MlServer::NAME,
     PassThrough::NAME,
@@ -57,6 +59,11 @@ pub(super) fn check_resource(
         return Err(FieldError::new("metadata.name", problem));
     }
 
+    if kind == Inputs::NAME {
+        let [stored, new] = [stored, new].map(|document| document.map(read::<Inputs>).transpose());
+        return check_bindings(team, &stored?.unwrap_or_default(), &new?.unwrap_or_default());
+    }
+
     let Some(document) = new else { return Ok(()) };
     check_subject(team, kind, document)?;
     match kind {
@@ -75,6 +82,23 @@ pub(super) fn check_resource(
             check_query("spec.labels.query", quality.label_query())
         }
         _ => Ok(()),
+    }
+}
+
+/// A binding gives access to its source, so a member may only touch those to the team's own models.
+fn check_bindings(team: &Team, stored: &Inputs, new: &Inputs) -> Result<(), FieldError> {
+    let is_own = |binding: &Binding| binding.model.as_ref().is_some_and(|model| team.owns(model));
+    let mut changed =
+        stored.0.iter().chain(&new.0).filter(|(input, _)| stored.0.get(*input) != new.0.get(*input));
+    match changed.find(|(_, binding)| !is_own(binding)) {
+        Some((input, _)) => Err(FieldError::new(
+            format!("spec.{input}"),
+            format!(
+                "does not come from a model of team '{}', so changing it needs the role admin",
+                team.name
+            ),
+        )),
+        None => Ok(()),
     }
 }
 

@@ -38,7 +38,7 @@ impl EarlierDocuments {
     }
 
     /// `unfinished` are the model whose step has failed, and those after it.
-    pub(super) async fn restore(&self, server: &str, declared: &[Document], unfinished: &[PlannedModel]) {
+    pub(super) async fn restore(&self, server: &str, declared: &[Document], unfinished: &[&PlannedModel]) {
         for planned in unfinished {
             if let Err(error) = self.restore_model(server, declared, planned).await {
                 let (manifest, ..) = planned;

@@ -7,13 +7,13 @@ use serde_json::Value;
 use starling_api::client::connection::Channel;
 use starling_connectors::lookups::{Inputs, Lookup};
 use starling_proto::admin::admin_client::AdminClient;
-use starling_proto::admin::{RequestSchemaRequest, Route};
+use starling_proto::admin::{PutResourceRequest, RequestSchemaRequest, Route};
 use starling_resources::suggestions::did_you_mean;
 use starling_resources::{Document, Kind};
 use starling_serving::request_schema::RequestSchema;
 
 use super::order::{self, Bindings, Rebinding};
-use super::{current_model, documents};
+use super::{PlannedModel, current_model, documents};
 use crate::resource::{all, resources};
 use crate::{CliError, output};
 
@@ -140,6 +140,23 @@ fn serving_versions(route: &Route) -> BTreeSet<&str> {
     let rules = route.rules.iter().map(|rule| &rule.version);
     let shadows = route.shadows.iter().map(|shadow| &shadow.version);
     weighted.map(|one| &one.version).chain(rules).chain(shadows).map(String::as_str).collect()
+}
+
+/// Has the node check the bindings of new models to upstream models, which it could not do before their first push.
+pub async fn check_new_models(
+    server: &str,
+    declared: &[Document],
+    plans: &[PlannedModel],
+) -> Result<(), CliError> {
+    let is_new =
+        |name: &str| plans.iter().any(|(manifest, current, _)| manifest.name == name && current.is_none());
+    let stacked = declared.iter().filter(|it| is_bindings(it) && !bindings(&it.text).calls().is_empty());
+    for document in stacked.filter(|document| is_new(document.key.name.as_str())) {
+        let request =
+            PutResourceRequest { document: document.text.to_string(), dry_run: true, ..Default::default() };
+        resources(server).await?.put_resource(request).await?;
+    }
+    Ok(())
 }
 
 /// Warns of unused bindings and invalid defaults, after the pushes. Skips a model that does not exist yet.

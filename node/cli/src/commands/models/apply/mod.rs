@@ -42,7 +42,7 @@ use self::captured_names::NameCheck;
 use self::early_writes::EarlierDocuments;
 use self::manifest::{ModelManifest, ParsedManifest};
 use self::model::ModelForm;
-use self::order::Step;
+use self::order::{Rebinding, Step};
 use self::plan::{ApplyPlan, ApplyStep, PlanError};
 pub(crate) use self::rollouts::{dry_run as dry_run_rollouts, start as start_rollout};
 use crate::interruption::unless_interrupted;
@@ -228,7 +228,8 @@ async fn apply(
     unknown_models::warn(&mut client, &declared, &model_names).await?;
     let stored = lookups::stored_bindings(server, &declared).await?;
     let captures = documents::stored(server, &declared, Capture::NAME).await?;
-    let steps = order::steps(&declared, &stored, &captures, plans.len()).map_err(CliError::No)?;
+    let models = Vec::from_iter(plans.iter().map(|(manifest, ..)| manifest.name.as_str()));
+    let steps = order::steps(&declared, &stored, &captures, &models).map_err(CliError::No)?;
     let unknown_lookup = lookups::unknown_lookup(server, &declared, &stored).await?;
     let names = NameCheck::new(server, &declared, &captures);
     names.before_writes(&mut client, &plans).await?;
@@ -248,13 +249,14 @@ async fn apply(
     }
 
     let earlier = EarlierDocuments::read(server, &declared).await?;
-    for step in &steps {
+    for (position, step) in steps.iter().enumerate() {
         match step {
             Step::Write(documents) => documents::apply(server, documents, false).await?,
+            Step::Bind(document) => documents::apply(server, std::slice::from_ref(document), false).await?,
             Step::Model(index) => {
                 let (manifest, current, plan) = &plans[*index];
                 if let Err(error) = execute::execute(&mut client, manifest, plan, &names, &args).await {
-                    earlier.restore(server, &declared, &plans[*index..]).await;
+                    earlier.restore(server, &declared, &unfinished_plans(&plans, &steps[position..])).await;
                     return Err(error);
                 }
                 if let Some(route) = &routes[*index] {
@@ -268,6 +270,7 @@ async fn apply(
         }
     }
 
+    lookups::check_new_models(server, &declared, &plans).await?;
     drop(fetched_files);
     earlier.wait_for_envs(server, &declared, &plans, args.timeout).await?;
     quality::show_meanings(server, &declared).await;
@@ -329,10 +332,28 @@ async fn keep_later_traffic_split(
 /// A manifest, the model in its current state, and the changes between them.
 type PlannedModel = (ModelManifest, Option<Model>, ApplyPlan);
 
+fn unfinished_plans<'a>(plans: &'a [PlannedModel], steps: &[Step]) -> Vec<&'a PlannedModel> {
+    steps
+        .iter()
+        .filter_map(|step| if let Step::Model(index) = step { Some(&plans[*index]) } else { None })
+        .collect()
+}
+
 async fn show_steps(server: &str, steps: &[Step], plans: &[PlannedModel]) -> Result<(), CliError> {
     for step in steps {
         match step {
             Step::Write(documents) => documents::apply(server, documents, true).await?,
+            Step::Bind(document) => {
+                match documents::apply(server, std::slice::from_ref(document), true).await {
+                    Err(CliError::Refused(status)) if status.code() == tonic::Code::FailedPrecondition => {
+                        let name = &document.key.name;
+                        output::print_line(&format!(
+                            "inputs {name}: would be checked after its upstream models are applied"
+                        ))?
+                    }
+                    other => other?,
+                }
+            }
             Step::Rebind(rebinding) => {
                 documents::apply(server, std::slice::from_ref(&rebinding.declared), true).await?
             }
@@ -352,8 +373,8 @@ async fn check_steps(server: &str, steps: &[Step]) -> Result<(), CliError> {
         match step {
             Step::Write(documents) => documents::check(server, documents).await?,
             // Only a missing permission fails here. Other errors may go away once earlier steps have moved the traffic.
-            Step::Rebind(rebinding) => {
-                match documents::check(server, std::slice::from_ref(&rebinding.declared)).await {
+            Step::Bind(declared) | Step::Rebind(Rebinding { declared, .. }) => {
+                match documents::check(server, std::slice::from_ref(declared)).await {
                     Err(CliError::Refused(status)) if status.code() == tonic::Code::PermissionDenied => {
                         return Err(CliError::Refused(status));
                     }

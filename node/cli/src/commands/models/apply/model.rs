@@ -65,7 +65,7 @@ pub struct ModelForm {
     #[schemars(with = "Option<Vec<String>>")]
     #[serde(rename = "passThrough")]
     pass_through: Option<IgnoredAny>,
-    /// Inputs that come from feature stores, by name.
+    /// Inputs that come from feature stores or other models, by name.
     #[expect(dead_code, reason = "read as a document of its own")]
     #[schemars(with = "Option<Inputs>")]
     inputs: Option<IgnoredAny>,

@@ -28,6 +28,8 @@ pub type Bindings = Map<String, Value>;
 pub enum Step {
     /// Documents that do not depend on each other.
     Write(Vec<Document>),
+    /// Adds bindings to upstream models that earlier steps push, so the node cannot check them before.
+    Bind(Document),
     /// The pushes and the route of the model with this index.
     Model(usize),
     /// Changes or drops bindings, which a version may need until its traffic has moved.
@@ -47,7 +49,7 @@ pub fn steps(
     declared: &[Document],
     stored: &BTreeMap<String, Bindings>,
     captures: &BTreeMap<String, String>,
-    model_count: usize,
+    models: &[&str],
 ) -> Result<Vec<Step>, String> {
     let documents_of_kind =
         |kind: &'static str| declared.iter().filter(move |document| document.key.kind.as_str() == kind);
@@ -85,12 +87,30 @@ pub fn steps(
         let kind = document.key.kind.as_str();
         !early_kinds.contains(&kind) && ![Capture::NAME, Inputs::NAME, Quality::NAME].contains(&kind)
     };
+    let (mut later_bindings, added_bindings): (Vec<_>, Vec<_>) = added_bindings
+        .into_iter()
+        .partition(|document| upstream_models(document).iter().any(|it| models.contains(&it.as_str())));
     let mut steps = vec![
         Step::Write(narrowed_captures),
         Step::Write(early_kinds.into_iter().flat_map(documents_of_kind).cloned().collect()),
         Step::Write(added_bindings),
     ];
-    steps.extend((0..model_count).map(Step::Model));
+    let mut waiting = Vec::from_iter(0..models.len());
+    while !waiting.is_empty() {
+        let binds = |index: usize, document: &Document| document.key.name.as_str() == models[index];
+        let is_ready = |index: &usize| {
+            let upstream = later_bindings.iter().filter(|it| binds(*index, it)).flat_map(upstream_models);
+            upstream.into_iter().all(|name| waiting.iter().all(|other| models[*other] != name))
+        };
+        let next = waiting.iter().position(is_ready).ok_or_else(|| {
+            let names = Vec::from_iter(waiting.iter().map(|index| models[*index])).join(", ");
+            format!("the bindings of the models {names} form a cycle; remove one of them")
+        })?;
+        let index = waiting.remove(next);
+        steps.extend(later_bindings.extract_if(.., |document| binds(index, document)).map(Step::Bind));
+        steps.push(Step::Model(index));
+    }
+    steps.extend(later_bindings.into_iter().map(Step::Bind));
     let needs_quality =
         |document: &Document| condition_of(&document.text).is_ok_and(|it| it.needs_positive());
     let (last, others): (Vec<_>, Vec<_>) = declared.iter().filter(is_other).cloned().partition(needs_quality);
@@ -102,6 +122,13 @@ pub fn steps(
     steps.push(Step::Write(documents_of_kind(Quality::NAME).cloned().collect()));
     steps.extend((!last.is_empty()).then_some(Step::Write(last)));
     Ok(steps)
+}
+
+fn upstream_models(document: &Document) -> Vec<String> {
+    bindings(&document.text)
+        .values()
+        .filter_map(|binding| Some(binding["model"].as_str()?.to_owned()))
+        .collect()
 }
 
 pub fn bindings(document: &str) -> Bindings {
@@ -170,7 +197,7 @@ mod tests {
             let captures = BTreeMap::from([("churn".to_owned(), old.text.to_string())]);
             let stored = BTreeMap::from([("churn".to_owned(), bindings(&inputs("a").text))]);
             let mut now = old.clone();
-            for step in steps(&[inputs("b"), new.clone()], &stored, &captures, 1).unwrap() {
+            for step in steps(&[inputs("b"), new.clone()], &stored, &captures, &["churn"]).unwrap() {
                 match step {
                     Step::Write(documents) if documents.iter().all(|it| it.key == old.key) => {
                         now = documents.last().cloned().unwrap_or(now);
@@ -193,11 +220,12 @@ mod tests {
             let after = bindings(&inputs(new).text);
             let stored = BTreeMap::from([("churn".to_owned(), before.clone())]);
             let mut now = before.clone();
-            for step in steps(&[inputs(new)], &stored, &BTreeMap::new(), 1).unwrap() {
+            for step in steps(&[inputs(new)], &stored, &BTreeMap::new(), &["churn"]).unwrap() {
                 match step {
                     Step::Write(documents) => {
                         documents.iter().for_each(|document| now = bindings(&document.text))
                     }
+                    Step::Bind(document) => now = bindings(&document.text),
                     Step::Rebind(rebinding) => now = bindings(&rebinding.declared.text),
                     Step::Model(_) => {
                         assert!(

@@ -11,7 +11,7 @@ use starling_monitoring::inference_log::{Capture, unmatched_names};
 use starling_proto::admin::series_request::About;
 use starling_proto::admin::{
     GetResourceRequest, ListErrorsRequest, ListRequest, Model, Node, Origin, Provenance, RequestError,
-    SeriesResponse, Tensor, Version,
+    RequestSchemaRequest, SeriesResponse, Tensor, Version,
 };
 use starling_resources::Kind;
 use starling_resources::document::spec;
@@ -137,6 +137,10 @@ async fn usage_sections(
     let ExampleSource { schema, sample } = example_request::fetch(server, version, is_chosen).await?;
     let mut lines = section("inputs", input_lines(&schema).into_iter());
     lines.extend(section("looks up", looked_up_lines(&schema)));
+    let request = RequestSchemaRequest { model: version.model.clone(), version: String::new() };
+    if let Ok(response) = admin(server).await?.request_schema(request).await {
+        lines.extend(section("used by", response.into_inner().downstream_models.into_iter()));
+    }
     lines.extend(section("outputs", version.outputs.iter().map(|output| output_line(version, output))));
 
     let target = SnippetTarget {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use jiff::Timestamp;
 use serde_json::json;
+use starling_control::upstream::connected_logs;
 use starling_domain::resources::StatusUpdate;
 use starling_domain::{Command, ModelName, RequestId, Resource, ResourceCommand};
 use starling_monitoring::inference_log::Capture;
@@ -19,8 +20,10 @@ use tonic::Status;
 use uuid::Uuid;
 
 use crate::servers::Node;
+use crate::servers::admin::upstream::visible_names;
 use crate::servers::admin::{Caller, ResponseStream, streams};
 use crate::servers::auth::auth_context::ModelPatterns;
+use crate::servers::auth::scope::Scope;
 use crate::servers::inference_log::{self, QueryFile};
 use crate::servers::node::RunningNode;
 
@@ -67,7 +70,7 @@ pub(crate) async fn forget(
     // An erasure needs no quorum, and without one no run can start.
     let _ = running.consensus.linearize(CATCH_UP_TIMEOUT).await;
     let active_runs = starling_jobs::logging_runs(&running.consensus.applied().state, model.as_str());
-    let mut erased = running.inference_log.forget(&model, condition).await?;
+    let (mut erased, upstream) = running.inference_log.forget(&model, condition).await?;
     let model = model.as_str();
     let rows = erased.remove(&Store::Predictions).unwrap_or_default();
     let wire =
@@ -81,7 +84,17 @@ pub(crate) async fn forget(
             active_runs.join(" and ")
         )));
     }
-    Ok(ForgetResponse { rows, stores: erased.into_iter().rev().map(wire).collect() })
+    let state = running.consensus.applied().state;
+    let scope = Scope { state: &state, models: &caller.models };
+    let upstream = upstream.into_iter().map(|(model, erased)| {
+        let model = if scope.shows_name("model", &model) { model } else { "another team's model".to_owned() };
+        forget_response::Store { name: format!("inference log of {model}"), erased }
+    });
+    Ok(ForgetResponse {
+        rows,
+        stores: upstream.chain(erased.into_iter().rev().map(wire)).collect(),
+        connected_logs: visible_names(scope, connected_logs(&state, model)),
+    })
 }
 
 /// Sets a status on the model's `Capture` resource (its logging settings), so that the erasure appears in the event

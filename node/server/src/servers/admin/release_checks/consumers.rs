@@ -20,6 +20,7 @@ use starling_serving::request_schema::declared;
 use tonic::Status;
 
 use super::stream_schemas::versions_to_check;
+use crate::servers::admin::upstream;
 use crate::servers::node::RunningNode;
 
 #[derive(Debug, Default)]
@@ -44,7 +45,8 @@ struct Outputs<'a> {
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// Settings that select a column by position, although its class has moved in the new version.
+    /// Settings that select a column by position, although its class has moved in the new version, and bindings of
+    /// downstream models that it cannot serve.
     pub(super) errors: Vec<String>,
     /// Outputs that are JSON values in only one of the versions. They stop a rollout, but not a route.
     changed_forms: Vec<String>,
@@ -59,11 +61,12 @@ pub(crate) fn check_rollout(
 ) -> Result<Option<String>, Status> {
     let Some((model, versions)) = versions_to_check(state, command) else { return Ok(None) };
     // The first version is the one that has the traffic now.
-    let findings = find(running, state, model, versions[0], &versions[1..]);
+    let mut findings = find(running, state, model, versions[0], &versions[1..]);
     let refusals = [&findings.errors[..], &findings.changed_forms].concat();
     if !refusals.is_empty() {
         return Err(Status::invalid_argument(refusals.join("; ")));
     }
+    findings.warnings.extend(upstream::rollout_notice(state, model, command));
     Ok(findings.into_notice())
 }
 
@@ -81,6 +84,7 @@ pub(super) fn find(
     for new in others.iter().filter(|new| new.ordinal != old.ordinal) {
         let classes = running.inference.classes(model, new);
         findings.compare(Outputs::new(old, &old_classes), Outputs::new(new, &classes), &consumers);
+        findings.errors.extend(upstream::misfits(state, model, new));
     }
     findings
 }
