@@ -59,13 +59,13 @@ class Predictions(StackedTest):
         rows.to_parquet(table := self.folder / "rows.parquet")
         self.node.apply("Job", "review", {"model": "review", "from": str(table), "to": f"{self.folder}/reviews/"})
         failed = self.node.attempt("job", "run", "review", "--wait")
-        self.assertRegex(failed.stdout + failed.stderr, r'outputs: \{ fraud_score: "probabilities_(1|True)" \}')
+        self.assertIn('outputs: { fraud_score: "probabilities_true" }', failed.stdout + failed.stderr)
         first = {"model": "fraud", "from": str(table), "to": f"{self.folder}/scores/", "keep": ["amount"]}
-        self.node.apply("Job", "fraud", first | {"outputs": {"fraud_score": "probabilities_1"}})
+        self.node.apply("Job", "fraud", first | {"outputs": {"fraud_score": "probabilities_true"}})
         self.node.run("job", "run", "fraud", "--wait")
         self.node.apply("Job", "review", {"model": "review", "from": first["to"], "to": f"{self.folder}/reviews/"})
         self.node.run("job", "run", "review", "--wait")
-        np.testing.assert_allclose(pd.read_parquet(self.folder / "reviews")["probabilities_1"], expected[:, 1])
+        np.testing.assert_allclose(pd.read_parquet(self.folder / "reviews")["probabilities_true"], expected[:, 1])
 
     def test_a_diamond_calls_its_source_twice_and_a_new_upstream_input_is_only_expected(self):
         self.serve_sum("source", "x")
