@@ -158,6 +158,7 @@ GUIDES_RUN = {
     "deploy/onnx": Example(),
     "deploy/pass-through": Example(),
     "deploy/python": Example(),
+    "deploy/stacked-models": Example(),
     "deploy/trees": Example(models={"model.ubj": ("x",), "forest.onnx": ("x",)}, given=(NO_CHURN,)),
     "monitor/alerts": Example(),
     "monitor/bad-data": Example(manifests_of=("monitor/alerts",)),
