@@ -350,7 +350,9 @@ class NamedFiles(unittest.TestCase):
         joblib.dump(self.SUM, self.folder / "ranker.bin", ("gzip", 3))
         inputs = [{"name": name, "datatype": "FP64", "shape": [1], "data": [2.0]} for name in "ab"]
         outputs = [{"name": "output", "datatype": "FP64", "shape": [1], "data": [4.0]}]
-        (self.folder / "one.json").write_text(json.dumps({"request": {"inputs": inputs}, "response": {"outputs": outputs}}))
+        (self.folder / "one.json").write_text(
+            json.dumps({"request": {"inputs": inputs}, "response": {"outputs": outputs}})
+        )
         self.assert_pushes(self.folder / "ranker.bin", "--golden", self.folder / "one.json")
 
     @pytest.mark.long
