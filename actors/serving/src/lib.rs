@@ -8,6 +8,7 @@
 #[cfg(test)]
 mod cluster_tests;
 pub mod context;
+pub mod default_streaks;
 mod deferred_counts;
 pub mod erasure;
 pub mod explanations;

@@ -436,7 +436,7 @@ class AuditedVersions(unittest.TestCase):
             self.assertRegex(" ".join(refused.stderr.split()), f"limited to 1000; {advice}")
         findings = json.loads(self.node.attempt("status", "-o", "json").stdout)["findings"]
         [finding] = [finding for finding in findings if finding["signal"] == "limitNear"]
-        self.assertRegex(finding["why"], "audited predictions, so shorten `capture.retention`.*--force")
+        self.assertRegex(finding["why"], "audited predictions, shorten `capture.retention`.*--force")
 
         self.node.run("model", "delete", "m", "--version", "v1", "--force")
         self.node.run("model", "push", "m", self.file, "--no-wait")

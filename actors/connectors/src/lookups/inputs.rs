@@ -18,7 +18,7 @@ use starling_resources::reader::present;
 use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Probe, Reading, Signal};
 use starling_resources::suggestions::did_you_mean;
 use starling_resources::{FieldError, Kind, Subject, all_of, describe_value};
-use starling_serving::lookups::streaks_name;
+use starling_serving::default_streaks::streaks_name;
 use starling_serving::request_schema::RequestSchema;
 use starling_serving::request_schema::bindings::INPUTS_KIND;
 use starling_tensors::stored_values::{InputBuilder, text_of};

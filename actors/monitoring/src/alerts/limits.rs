@@ -9,7 +9,6 @@ use starling_resources::all_named;
 use starling_resources::signals::ObjectRef;
 
 use super::Problem;
-use crate::inference_log::audited::AuditRule;
 
 /// A limit is reported once this percentage of it is used.
 const NEAR_PERCENT: usize = 80;
@@ -110,14 +109,15 @@ pub(super) fn findings(state: &State, running: usize) -> Vec<Problem> {
 }
 
 fn advice_on_versions(state: &State, model: &str) -> String {
-    let advice = "more are refused, so set `keepVersions` in its manifest, or delete old ones";
-    let Some(rule) = AuditRule::from_state(state, model) else { return advice.to_owned() };
     // The controller of `keepVersions` counts the versions that only their audited predictions keep.
     let resource = all_named(state, "VersionRetention").find(|resource| resource.key.name.as_str() == model);
     let status =
         resource.and_then(|it| serde_json::from_str::<serde_json::Value>(it.status.as_deref()?).ok());
-    let count = status.and_then(|status| usize::try_from(status["audited"].as_u64()?).ok());
-    format!("{advice}; {}", rule.advice(count))
+    let count = status.and_then(|status| status["audited"].as_u64());
+    format!(
+        "more are refused, so set `keepVersions` in its manifest, or delete old ones; for {} with audited predictions, shorten `capture.retention`, or add `--force`",
+        count.map_or_else(|| "those".to_owned(), |count| format!("the {count}"))
+    )
 }
 
 #[cfg(test)]

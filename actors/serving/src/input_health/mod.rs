@@ -9,7 +9,7 @@ mod rows;
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -27,7 +27,6 @@ pub(crate) use self::failures::Failure;
 use self::names::CallerName;
 use self::rows::Layout;
 use crate::context::RequestContext;
-use crate::request::serve::Inference;
 use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::RoutedModel;
 
@@ -46,7 +45,7 @@ const EVALUATION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The callers of one model. They outlast changes of its route and its versions.
 #[derive(Debug, Default)]
-pub(crate) struct ModelCallers {
+struct ModelCallers {
     /// Keyed by the hash of the name, so that a request finds its caller without building a string.
     by_name: ArcSwap<HashMap<u64, Arc<Caller>>>,
     /// Held while `by_name` is replaced.
@@ -65,6 +64,8 @@ fn is_full_of_agents(callers: &HashMap<u64, Arc<Caller>>) -> bool {
 pub(crate) struct InputHealth {
     started: Instant,
     hasher: RandomState,
+    /// By the id of the model.
+    models: ArcSwap<HashMap<u64, Arc<ModelCallers>>>,
     /// The number of callers of all models.
     callers: AtomicUsize,
     baselines: AtomicUsize,
@@ -76,6 +77,7 @@ impl InputHealth {
         Self {
             started: Instant::now(),
             hasher: RandomState::new(),
+            models: ArcSwap::default(),
             callers: AtomicUsize::new(0),
             baselines: AtomicUsize::new(0),
             findings: Mutex::default(),
@@ -86,6 +88,19 @@ impl InputHealth {
         (self.started.elapsed() * speedup().get()).as_secs() as u32
     }
 
+    fn with_table<T>(&self, model: &RoutedModel, action: impl FnOnce(&ModelCallers) -> T) -> T {
+        let id = model.model.id;
+        if let Some(table) = self.models.load().get(&id) {
+            return action(table);
+        }
+        self.models.rcu(|models| {
+            let mut models = HashMap::clone(models);
+            models.entry(id).or_default();
+            models
+        });
+        self.with_table(model, action)
+    }
+
     /// Counts a request, or a row of a stream, and may sample it. Only then is `request` called.
     pub(crate) fn observe(
         &self,
@@ -94,14 +109,22 @@ impl InputHealth {
         request: impl FnOnce() -> ModelInferRequest,
     ) {
         let Some(name) = CallerName::new(context) else { return };
-        self.with_caller(model, name, |caller| {
-            if caller.count_request() {
-                self.sample(model, caller, request());
-            }
+        self.with_table(model, |table| {
+            self.with_caller(table, name, |caller| {
+                if caller.count_request() {
+                    self.sample(model, table, caller, request());
+                }
+            });
         });
     }
 
-    fn sample(&self, model: &RoutedModel, caller: &Caller, mut request: ModelInferRequest) {
+    fn sample(
+        &self,
+        model: &RoutedModel,
+        table: &ModelCallers,
+        caller: &Caller,
+        mut request: ModelInferRequest,
+    ) {
         let schema = &model.schema;
         // A request that could not be read says nothing about values.
         if request.inputs.is_empty() {
@@ -109,12 +132,11 @@ impl InputHealth {
         }
         schema.correct_names(&mut request);
         let layout = {
-            let mut layout = model.callers.layout.lock();
+            let mut layout = table.layout.lock();
             layout.take_if(|layout| !Arc::ptr_eq(&layout.schema, schema));
             Arc::clone(layout.get_or_insert_with(|| Arc::new(Layout::new(schema))))
         };
         let reserve = |count: usize| {
-            let table = &model.callers;
             let fits = table.baselines.load(Relaxed) + count <= BASELINES_PER_MODEL_MAX
                 && self.baselines.load(Relaxed) + count <= BASELINES_MAX;
             if fits {
@@ -135,12 +157,22 @@ impl InputHealth {
     /// Counts the failure of a request that has been observed.
     pub(crate) fn count(&self, model: &RoutedModel, context: &RequestContext<'_>, failure: Failure<'_>) {
         if let Some(name) = CallerName::new(context) {
-            self.with_caller(model, name, |caller| caller.count(self.now_s(), failure));
+            self.count_for(model, name, failure);
         }
     }
 
-    fn with_caller(&self, model: &RoutedModel, name: CallerName<'_>, action: impl FnOnce(&Caller)) {
-        let table = &model.callers;
+    /// Counts the messages that a stream has just committed.
+    pub(crate) fn count_messages(&self, model: &RoutedModel, job: &str, failure: Failure<'_>) {
+        self.count_for(model, CallerName::Stream(job), failure);
+    }
+
+    fn count_for(&self, model: &RoutedModel, name: CallerName<'_>, failure: Failure<'_>) {
+        self.with_table(model, |table| {
+            self.with_caller(table, name, |caller| caller.count(self.now_s(), failure))
+        });
+    }
+
+    fn with_caller(&self, table: &ModelCallers, name: CallerName<'_>, action: impl FnOnce(&Caller)) {
         let key = self.hasher.hash_one(name);
         let callers = table.by_name.load();
         if let Some(caller) = callers.get(&key) {
@@ -154,7 +186,7 @@ impl InputHealth {
                     && !(name.is_agent() && is_full_of_agents(callers)))
         };
         if !has_space(&callers) {
-            return self.with_caller(model, CallerName::OTHERS, action);
+            return self.with_caller(table, CallerName::OTHERS, action);
         }
         {
             let _change = table.change.lock();
@@ -165,7 +197,7 @@ impl InputHealth {
                 table.by_name.store(Arc::new(callers));
             }
         }
-        self.with_caller(model, name, action);
+        self.with_caller(table, name, action);
     }
 
     /// The largest findings of the last evaluation.
@@ -190,15 +222,21 @@ impl InputHealth {
         let mut findings = Vec::new();
         let mut caller_count = 0;
         let mut baseline_count = 0;
-        for model in models {
-            let callers = model.callers.by_name.load_full();
+        let ids = HashSet::<u64>::from_iter(models.iter().map(|model| model.model.id));
+        self.models.rcu(|tables| {
+            let mut tables = HashMap::clone(tables);
+            tables.retain(|id, _| ids.contains(id));
+            tables
+        });
+        for (&model_id, table) in self.models.load_full().iter() {
+            let callers = table.by_name.load_full();
             let found = callers.values().filter_map(|caller| caller.evaluate(now_s, &to_unix_s));
-            findings.extend(found.map(|finding| BadData { model_id: model.model.id, ..finding }));
+            findings.extend(found.map(|finding| BadData { model_id, ..finding }));
             let baselines = callers.values().map(|caller| caller.baselines()).sum();
-            model.callers.baselines.store(baselines, Relaxed);
+            table.baselines.store(baselines, Relaxed);
             baseline_count += baselines;
             caller_count += callers.len();
-            self.drop_idle_callers(&model.callers, now_s);
+            self.drop_idle_callers(table, now_s);
         }
         self.callers.store(caller_count, Relaxed);
         self.baselines.store(baseline_count, Relaxed);
@@ -228,17 +266,5 @@ impl InputHealth {
             table.lacks_baselines.store(false, Relaxed);
             table.by_name.store(Arc::new(callers));
         }
-    }
-}
-
-impl Inference {
-    /// Counts the messages that a stream has just committed. `input` is the one that its last dead letter names.
-    pub fn count_messages(&self, model: &str, job: &str, messages: u64, dead: u64, input: &str) {
-        let Some(model) = self.inner.routing.table().model(model).cloned() else { return };
-        let input = Some(input).filter(|input| model.schema.knows(input));
-        let health = &self.inner.input_health;
-        health.with_caller(&model, CallerName::Stream(job), |caller| {
-            caller.count(health.now_s(), Failure::DeadLetters { messages, dead, input });
-        });
     }
 }

@@ -48,7 +48,7 @@ fn refuse(health: &InputHealth, model: &RoutedModel, principal: &str, agent: &st
 fn further_callers_share_one_name_until_idle_ones_are_dropped() {
     let health = InputHealth::new();
     let models = models(1);
-    let count = || models[0].callers.by_name.load().len();
+    let count = || health.with_table(&models[0], |table| table.by_name.load().len());
     (0..2_000).for_each(|number| refuse(&health, &models[0], "anonymous", &format!("app{number}")));
     assert_eq!(count(), AGENTS_PER_MODEL_MAX + 1);
     health.evaluate(&models, health.now_s());

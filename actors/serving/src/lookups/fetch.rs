@@ -55,14 +55,14 @@ pub(super) struct Task<'a> {
 }
 
 /// The result of one task.
-pub(super) struct Fetched {
+pub(crate) struct Fetched {
     pub rows: Vec<StoredRow>,
     /// For an upstream model, the outcome of its call, or one for each message of a stream. Empty for a store.
     pub outcomes: Vec<Outcome>,
 }
 
 impl Fetched {
-    pub(super) fn failed(rows: usize, link: Option<Link>, error: InferError) -> Self {
+    pub(crate) fn failed(rows: usize, link: Option<Link>, error: InferError) -> Self {
         Self { rows: vec![StoredRow::UNANSWERED; rows], outcomes: vec![Outcome { link, error: Some(error) }] }
     }
 

@@ -23,10 +23,9 @@ use super::gaps::{MissReason, no_value, push};
 use super::ids::ValueFormat;
 use super::links::Links;
 use super::tally::Tally;
-use super::upstream::{Cause, row_count};
+use super::upstream::{Cause, UpstreamModels, row_count};
 use super::{EntityId, FeatureStores, ValueCounts, ids, overrides};
 use crate::context::RequestContext;
-use crate::request::serve::InferenceInner;
 use crate::request_schema::RequestSchema;
 use crate::request_schema::bindings::{BoundInput, BoundLookup};
 use crate::routing::router::Routed;
@@ -137,9 +136,15 @@ impl FetchedRow<'_> {
     }
 }
 
-impl InferenceInner {
+#[derive(Clone, Copy)]
+pub(crate) struct InputSources<'a> {
+    pub(crate) stores: &'a FeatureStores,
+    pub(crate) models: &'a dyn UpstreamModels,
+}
+
+impl InputSources<'_> {
     /// Fetches and adds the looked-up inputs of a request.
-    pub(crate) async fn fill_inputs(
+    pub(crate) async fn fill(
         &self,
         request: &mut ModelInferRequest,
         routed: &Routed,
@@ -147,7 +152,7 @@ impl InferenceInner {
         permit: &mut AdmissionPermit,
         prefetched: Option<FetchedRow<'_>>,
     ) -> Result<Box<FilledRequest>, InferError> {
-        let fetched = self.fetch_inputs(request, routed, &[context], permit, prefetched).await?;
+        let fetched = self.fetch(request, routed, &[context], permit, prefetched).await?;
         let (filled, tally) = fetched.add(request);
         if prefetched.is_none_or(|prefetched| !prefetched.is_counted) {
             tally.count();
@@ -158,7 +163,7 @@ impl InferenceInner {
     /// Fetches the stored rows, but reuses `prefetched` if the request is one row of a batch that was fetched before.
     /// Fails if the request has an input that it may not send, or lacks a key. `contexts` has one entry, or one for each
     /// message of a stream.
-    pub(crate) async fn fetch_inputs<'a>(
+    pub(crate) async fn fetch<'a>(
         &self,
         request: &ModelInferRequest,
         routed: &'a Routed,
@@ -182,7 +187,7 @@ impl InferenceInner {
             is_by_row: true,
         };
 
-        let tasks = filling.plan(&self.feature_stores, request, contexts.len())?;
+        let tasks = filling.plan(self.stores, request, contexts.len())?;
         let mut known_bytes = 0_usize;
         for task in &tasks {
             known_bytes = known_bytes.saturating_add(task.known_bytes());

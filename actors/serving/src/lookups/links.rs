@@ -8,14 +8,14 @@ use super::DefaultNames;
 use crate::routing::router::Routed;
 
 #[derive(Debug, Clone)]
-pub(super) struct Link {
+pub(crate) struct Link {
     pub decision: Decision,
     /// The label of the version.
     pub version: String,
 }
 
 impl Link {
-    pub(super) fn new(routed: &Routed) -> Self {
+    pub(crate) fn new(routed: &Routed) -> Self {
         Self { decision: routed.decision, version: routed.version.version.label.to_string() }
     }
 }

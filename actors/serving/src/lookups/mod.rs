@@ -1,4 +1,5 @@
-//! Fills the inputs of a request from feature stores and upstream models. The clients of the stores are in `starling_connectors::lookups`.
+//! Fills the inputs of a request from feature stores and upstream models. The clients of the stores are in
+//! `starling_connectors::lookups`.
 //!
 //! ```text
 //! ids of the request ──► one round trip to each store ──► values or defaults ──► input tensors
@@ -9,13 +10,13 @@ mod fetch;
 mod fill;
 mod gaps;
 mod ids;
-mod links;
+pub(crate) mod links;
 mod overrides;
 mod rows;
 mod tally;
 #[cfg(test)]
 mod tests;
-mod upstream;
+pub(crate) mod upstream;
 mod upstream_values;
 
 use std::collections::HashMap;
@@ -27,11 +28,11 @@ use futures::future::BoxFuture;
 
 pub use defaults::DefaultNames;
 pub(crate) use defaults::LookupRecord;
-pub(crate) use fill::{FetchedRow, FilledRequest, SkippedShadow};
+pub(crate) use fetch::Fetched;
+pub(crate) use fill::{FetchedRow, FilledRequest, InputSources, SkippedShadow};
 pub(crate) use rows::RowGroup;
-pub(crate) use tally::DefaultStreaks;
-pub use tally::streaks_name;
 pub use upstream_values::misfit;
+pub(crate) use upstream_values::read_outputs;
 
 /// The values of the key fields in one row, in the order of the lookup's key fields, and then its request data.
 pub type EntityId = Vec<String>;
@@ -57,7 +58,7 @@ pub enum StoredRow {
 
 impl StoredRow {
     /// Stands for the row of an upstream call that has failed.
-    const UNANSWERED: Self = Self::Missing("the upstream model has not answered");
+    pub(crate) const UNANSWERED: Self = Self::Missing("the upstream model has not answered");
 }
 
 #[derive(Debug, Clone, Copy)]

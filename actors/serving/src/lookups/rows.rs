@@ -6,10 +6,9 @@ use starling_proto::inference::ModelInferRequest;
 
 use super::DefaultNames;
 use super::defaults::{LookupRecord, UsedDefaults};
-use super::fill::{FetchedRow, FetchedRows, FilledRequest};
+use super::fill::{FetchedRow, FetchedRows, FilledRequest, InputSources};
 use super::tally::Tally;
 use crate::context::RequestContext;
-use crate::request::serve::InferenceInner;
 use crate::routing::router::Routed;
 use crate::scheduling::admission::AdmissionPermit;
 use crate::traffic::LookupOutcome;
@@ -66,7 +65,7 @@ impl RowGroup {
     }
 }
 
-impl InferenceInner {
+impl InputSources<'_> {
     /// Adds the `fetched` values to the rows, and groups the rows by schema. Rows that cannot get their inputs are left
     /// out, and the defaults of the others are counted in the metrics.
     pub(crate) async fn fill_rows(
@@ -101,7 +100,7 @@ impl InferenceInner {
         for (row, request) in requests.iter().enumerate() {
             // `known` lets `fetch` reuse the values that were already read from the store.
             let known = Some(FetchedRow { fetched, row, is_counted: false });
-            fetched_by_row.push(self.fetch_inputs(request, routed, &[context], permit, known).await.ok());
+            fetched_by_row.push(self.fetch(request, routed, &[context], permit, known).await.ok());
         }
 
         // Adds one row's inputs to its request. Returns its defaults and its metrics (`tally`), or `None` on failure.

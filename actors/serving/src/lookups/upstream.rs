@@ -1,38 +1,50 @@
-//! Calls an upstream model for the inputs that it provides. Each call is an ordinary prediction of that model, with its
-//! own routing, counts and log.
+//! Builds the request to an upstream model, and decides what its failure means for the downstream request.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
-use starling_engine::batching::request_rows::RequestRows;
 use starling_engine::error::RunFault;
 use starling_engine::message_tensors::{self, cast_input, retain_inputs};
 use starling_engine::{InferError, named_columns};
-use starling_proto::inference::infer_parameter::ParameterChoice;
-use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_proto::inference::ModelInferRequest;
 
-use super::StoredRow;
 use super::fetch::{FetchContext, Fetched, Task};
-use super::fill::takes;
+use super::fill::{InputSources, takes};
 use super::links::Link;
 use crate::context::{Downstream, RequestContext, SentDetails};
 use crate::fault::Fault;
-use crate::request::rows::RowsOutcome;
-use crate::request::serve::{InferenceInner, Prediction};
 use crate::request_schema::RequestSchema;
 use crate::request_schema::upstream::{LINE_MAX, Upstream, wider};
 use crate::routing::router::Routed;
-use crate::versions::request_timer::RequestTimer;
 
 /// The longest wait for a value that the request can do without, unless its binding has a deadline.
 const OPTIONAL_WAIT_MAX: Duration = Duration::from_secs(1);
-const PRIORITY: &str = "priority";
+pub(crate) const PRIORITY: &str = "priority";
+
+pub(crate) struct UpstreamCall<'a> {
+    pub request: ModelInferRequest,
+    /// The priority of the downstream request.
+    pub priority: Option<u64>,
+    /// The bound outputs, as the bindings write them.
+    pub outputs: &'a [String],
+    /// The number of rows of the downstream request.
+    pub rows: usize,
+    /// One entry, or one for each message of a stream.
+    pub contexts: &'a [RequestContext<'a>],
+}
+
+/// Makes the upstream predictions. An upstream model fills its own inputs, so the request path implements this.
+pub(crate) trait UpstreamModels: Sync {
+    /// Describes a downstream request to the models that it calls.
+    fn downstream(&self, routed: &Routed, context: &RequestContext<'_>, is_alone: bool) -> Downstream;
+
+    fn call<'a>(&'a self, call: UpstreamCall<'a>) -> BoxFuture<'a, Fetched>;
+}
 
 /// The end of an upstream prediction.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Outcome {
+pub(crate) struct Outcome {
     /// `None` if the call was not routed.
     pub link: Option<Link>,
     pub error: Option<InferError>,
@@ -143,158 +155,50 @@ impl Task<'_> {
     }
 }
 
-impl InferenceInner {
+impl InputSources<'_> {
     /// Returns the upstream values for each row. `contexts` has one entry, or one for each message of a stream. A
     /// failed call is no error yet, because a default may apply.
-    ///
-    /// Boxed, because the upstream model may have upstream models too.
-    pub(super) fn call_upstream<'a>(
-        &'a self,
-        task: &'a Task<'a>,
-        upstream: &'a Upstream,
-        sent: &'a ModelInferRequest,
-        routed: &'a Routed,
-        contexts: &'a [&'a RequestContext<'a>],
-        fetching: &'a FetchContext<'_>,
-    ) -> BoxFuture<'a, Result<Fetched, InferError>> {
-        Box::pin(async move {
-            let model = &task.lookup.name;
-            let downstream = Arc::new(self.downstream(routed, contexts[0], fetching.is_alone));
-            let deadline =
-                if fetching.is_from_stream_job { None } else { task.deadline(routed, contexts[0]) };
-            let for_upstream = |context: &&RequestContext<'a>| RequestContext {
-                deadline,
-                arrived: Instant::now(),
-                // The span describes the downstream model, so it must not get the upstream routing.
-                traced: None,
-                wants_ranking: Some(false),
-                as_sent: SentDetails::default(),
-                downstream: Some(Arc::clone(&downstream)),
-                ..(*context).clone()
-            };
-            let contexts = Vec::from_iter(contexts.iter().map(for_upstream));
-            let request = match &upstream.schema {
-                Some(_) if downstream.depth < LINE_MAX => request_for(model, upstream, sent, &routed.model.schema),
-                _ => Err(InferError::Unavailable(
-                    "the model or its version does not exist, or the bindings form a cycle or too long a line".to_owned(),
-                )),
-            };
-            let fetched = match (request, &contexts[..]) {
-                (Ok(request), [context]) => {
-                    let priority = sent.parameters.get(PRIORITY).and_then(|priority| priority.as_unsigned());
-                    self.call_once(task, request, priority, context).await
-                }
-                (Ok(request), _) => self.call_for_each_row(task, request, &contexts).await,
-                (Err(error), _) => Fetched::failed(task.ids.len(), None, error),
-            };
-            task.reserve(&fetched.rows, fetching)?;
-            Ok(fetched)
-        })
-    }
-
-    fn downstream(&self, routed: &Routed, context: &RequestContext<'_>, is_alone: bool) -> Downstream {
-        let none = Downstream::default();
-        let earlier = context.downstream.as_deref().unwrap_or(&none);
-        let rules = self.inference_logger.rules_of(routed.model.model.id);
-        let with_own = |earlier: &[String], own: Option<&Vec<String>>| {
-            let mut names = [earlier, own.map_or(&[][..], Vec::as_slice)].concat();
-            for matrix in &routed.model.schema.matrices {
-                if names.iter().any(|name| starling_tensors::names::are_same_name(name, &matrix.input.name)) {
-                    names.extend_from_slice(&matrix.columns);
-                }
-            }
-            names
-        };
-        Downstream {
-            depth: earlier.depth + 1,
-            is_alone,
-            dropped: with_own(&earlier.dropped, rules.as_ref().map(|rules| &rules.drop)),
-            hashed: with_own(&earlier.hashed, rules.as_ref().map(|rules| &rules.hash)),
-        }
-    }
-
-    async fn call_once(
+    pub(super) async fn call_upstream<'a>(
         &self,
         task: &Task<'_>,
-        mut request: ModelInferRequest,
-        priority: Option<u64>,
-        context: &RequestContext<'_>,
-    ) -> Fetched {
-        let mut link = None;
-        let call = async {
-            let (_, routed) = self.route(&mut request, context, None).await?;
-            link = Some(Link::new(&routed));
-            self.input_health.observe(&routed.model, context, || request.clone());
-            if let Some(priority) = priority {
-                let level = priority.min(routed.version.version.settings.priority_levels.into());
-                request.parameters.insert(PRIORITY.to_owned(), ParameterChoice::Uint64Param(level).into());
-            }
-            let prediction = self.predict_as(Box::new(request), context, Some(&routed), None, None).await?;
-            Ok((finish(prediction), routed))
+        upstream: &Upstream,
+        sent: &ModelInferRequest,
+        routed: &Routed,
+        contexts: &[&RequestContext<'a>],
+        fetching: &FetchContext<'_>,
+    ) -> Result<Fetched, InferError> {
+        let model = &task.lookup.name;
+        let downstream = Arc::new(self.models.downstream(routed, contexts[0], fetching.is_alone));
+        let deadline = if fetching.is_from_stream_job { None } else { task.deadline(routed, contexts[0]) };
+        let for_upstream = |context: &&RequestContext<'a>| RequestContext {
+            deadline,
+            arrived: Instant::now(),
+            // The span describes the downstream model, so it must not get the upstream routing.
+            traced: None,
+            wants_ranking: Some(false),
+            as_sent: SentDetails::default(),
+            downstream: Some(Arc::clone(&downstream)),
+            ..(*context).clone()
         };
-        let answer = match context.deadline {
-            Some(deadline) => tokio::time::timeout_at(deadline.into(), call).await.unwrap_or_else(|_| {
-                Err(InferError::DeadlineExceeded("it has not answered by the deadline".to_owned()))
-            }),
-            None => call.await,
+        let contexts = Vec::from_iter(contexts.iter().map(for_upstream));
+        let request = if upstream.schema.is_some() && downstream.depth < LINE_MAX {
+            request_for(model, upstream, sent, &routed.model.schema)
+        } else {
+            Err(InferError::Unavailable(
+                "the model or its version does not exist, or the bindings form a cycle or too long a line"
+                    .to_owned(),
+            ))
         };
-        match answer {
-            Ok((response, routed)) => {
-                let (rows, link) = self.read_outputs(task, &response, &routed, task.ids.len());
-                Fetched { rows, outcomes: vec![Outcome { link: Some(link), error: None }] }
+        let rows = task.ids.len();
+        let priority = sent.parameters.get(PRIORITY).and_then(|priority| priority.as_unsigned());
+        let fetched = match request {
+            Ok(request) => {
+                let outputs = &task.lookup.fields;
+                self.models.call(UpstreamCall { request, priority, outputs, rows, contexts: &contexts }).await
             }
-            Err(error) => Fetched::failed(task.ids.len(), link, error),
-        }
+            Err(error) => Fetched::failed(rows, None, error),
+        };
+        task.reserve(&fetched.rows, fetching)?;
+        Ok(fetched)
     }
-
-    /// Each message is routed and logged by itself, and the rows of one version share their runs.
-    async fn call_for_each_row(
-        &self,
-        task: &Task<'_>,
-        request: ModelInferRequest,
-        contexts: &[RequestContext<'_>],
-    ) -> Fetched {
-        let count = contexts.len();
-        let Some(request) = RequestRows::new(request, count) else {
-            return Fetched::failed(
-                count,
-                None,
-                InferError::InvalidArgument("the fields differ in their rows".into()),
-            );
-        };
-        let routings = Mutex::new(vec![None; count]);
-        let results = Mutex::new(vec![(StoredRow::UNANSWERED, Outcome::default()); count]);
-        let on_routed = |row: usize, routed: &Routed| routings.lock()[row] = Some(routed.clone());
-        let emit = |outcome| {
-            let (rows, answer) = match outcome {
-                RowsOutcome::Alone(row, answer) => {
-                    let decided = answer.as_ref().ok().and_then(|answer| answer.decision_params.as_ref());
-                    decided.iter().for_each(|decided| on_routed(row, &decided.routed));
-                    (vec![row], answer.map(finish))
-                }
-                RowsOutcome::Together(served) => (served.rows, Ok(served.response)),
-            };
-            let routings = routings.lock();
-            let read = answer.as_ref().ok().zip(routings[rows[0]].as_ref());
-            let read = read.map(|(response, routed)| self.read_outputs(task, response, routed, rows.len()));
-            let mut results = results.lock();
-            for (index, row) in rows.into_iter().enumerate() {
-                let mut link = routings[row].as_ref().map(Link::new);
-                if let Some(((values, answered), link)) = read.as_ref().zip(link.as_mut()) {
-                    results[row].0 = values[index].clone();
-                    link.version.clone_from(&answered.version);
-                }
-                results[row].1 = Outcome { link, error: answer.as_ref().err().cloned() };
-            }
-        };
-        self.predict_rows(&request, contexts, &on_routed, &emit).await;
-        let (rows, outcomes) = results.into_inner().into_iter().unzip();
-        Fetched { rows, outcomes }
-    }
-}
-
-/// Counts the call, and starts its shadows, as a server does once it has encoded a response.
-fn finish(Prediction { response, account, .. }: Prediction) -> ModelInferResponse {
-    let _ = RequestTimer::close(account, Ok(()));
-    response
 }

@@ -10,49 +10,36 @@ use starling_proto::inference::ModelInferResponse;
 use starling_tensors::elements::{self, Elements};
 use starling_tensors::{Scalar, element_count};
 
-use super::fetch::Task;
-use super::links::Link;
 use super::{StoredRow, StoredValue};
-use crate::request::serve::InferenceInner;
-use crate::routing::router::Routed;
 
-impl InferenceInner {
-    /// Returns `rows` rows, and the link to the version that has answered, which differs from the routed one after a retry.
-    pub(super) fn read_outputs(
-        &self,
-        task: &Task<'_>,
-        response: &ModelInferResponse,
-        routed: &Routed,
-        rows: usize,
-    ) -> (Vec<StoredRow>, Link) {
-        let answered = routed.model.versions().find(|version| version.ordinal_text == response.model_version);
-        let answered = answered.unwrap_or(&routed.version);
-        let version = &answered.version;
-        let view = self.board.view();
-        let classes =
-            version.classes.as_ref().or_else(|| view.classes(answered.id)).map_or(&[][..], |all| all);
-        let tensors = outputs(response);
-        let column = |written: &String| {
-            let reference = OutputRef::parse(written, |name| tensors.contains_key(name));
-            let element = reference.column(for_columns(classes, reference.output)).ok()?;
-            texts(tensors.get(reference.output)?, version.signature.batchable, element)
-                .filter(|texts| texts.len() == rows || texts.len() == 1)
-        };
-        let mut columns = Vec::from_iter(task.lookup.fields.iter().map(column));
-        let is_broadcast = columns.iter().flatten().all(|texts| texts.len() == 1);
-        let mut row = |row: usize| {
-            let value = |column: &mut Option<Vec<Option<Vec<u8>>>>| {
-                let text = match column.as_deref_mut()? {
-                    [only] => only.clone(),
-                    all => all[row].take(),
-                };
-                Some(StoredValue { text: text?, updated: None })
+/// Returns `rows` rows with the values of the `bound` outputs.
+pub(crate) fn read_outputs(
+    bound: &[String],
+    response: &ModelInferResponse,
+    version: &Version,
+    classes: &[OutputClasses],
+    rows: usize,
+) -> Vec<StoredRow> {
+    let tensors = outputs(response);
+    let column = |written: &String| {
+        let reference = OutputRef::parse(written, |name| tensors.contains_key(name));
+        let element = reference.column(for_columns(classes, reference.output)).ok()?;
+        texts(tensors.get(reference.output)?, version.signature.batchable, element)
+            .filter(|texts| texts.len() == rows || texts.len() == 1)
+    };
+    let mut columns = Vec::from_iter(bound.iter().map(column));
+    let is_broadcast = columns.iter().flatten().all(|texts| texts.len() == 1);
+    let mut row = |row: usize| {
+        let value = |column: &mut Option<Vec<Option<Vec<u8>>>>| {
+            let text = match column.as_deref_mut()? {
+                [only] => only.clone(),
+                all => all[row].take(),
             };
-            StoredRow::Found(columns.iter_mut().map(value).collect())
+            Some(StoredValue { text: text?, updated: None })
         };
-        let values = if is_broadcast { vec![row(0); rows] } else { (0..rows).map(row).collect() };
-        (values, Link { version: version.label.to_string(), ..Link::new(routed) })
-    }
+        StoredRow::Found(columns.iter_mut().map(value).collect())
+    };
+    if is_broadcast { vec![row(0); rows] } else { (0..rows).map(row).collect() }
 }
 
 /// The text of each row of an output, or of one element of each row. It is `None` if a value is missing or not finite.

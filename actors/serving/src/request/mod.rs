@@ -25,4 +25,5 @@ pub mod rows;
 mod run;
 pub mod serve;
 pub(crate) mod underived;
+mod upstream;
 pub mod wrong_input;

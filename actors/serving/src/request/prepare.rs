@@ -88,7 +88,8 @@ impl InferenceInner {
         let mut prepared = Prepared::for_request(request, context, routed, json)?;
         if routed.model.schema.has_lookups() && !context.is_self_test {
             // Boxed, because every request holds space for the largest of its futures.
-            let filled = Box::pin(self.fill_inputs(request, routed, context, permit, fetched.copied()));
+            let sources = self.input_sources();
+            let filled = Box::pin(sources.fill(request, routed, context, permit, fetched.copied()));
             prepared.lookups = Some(filled.await?);
         }
 

@@ -208,7 +208,7 @@ impl<'a> Call<'a> {
         let fetched = match &mut permit {
             Some(permit) if has_lookups => {
                 let contexts = Vec::from_iter(rows.iter().map(|row| row.context));
-                inner.fetch_inputs(&request, routed, &contexts, permit, None).await.ok()
+                inner.input_sources().fetch(&request, routed, &contexts, permit, None).await.ok()
             }
             _ => None,
         };
@@ -217,7 +217,10 @@ impl<'a> Call<'a> {
         if let (Some(prepared), Some(mut permit)) = (prepared, permit) {
             let groups = match &fetched {
                 Some(fetched) => {
-                    inner.fill_rows(request, rows.len(), fetched, routed, context, &mut permit).await
+                    inner
+                        .input_sources()
+                        .fill_rows(request, rows.len(), fetched, routed, context, &mut permit)
+                        .await
                 }
                 None if has_lookups => Vec::new(),
                 None => Vec::from_iter(RowGroup::all(request, rows.len())),

@@ -9,6 +9,7 @@ use super::prepare::{Prepared, RequestFacts};
 use super::serve::{Inference, InferenceInner};
 use crate::context::RequestContext;
 use crate::fault::Fault;
+use crate::input_health::Failure;
 use crate::lookups::LookupRecord;
 use crate::request_schema::RequestSchema;
 use crate::routing::router::Routed;
@@ -32,6 +33,13 @@ pub fn input_in_refusal<'a>(schema: &RequestSchema, refusal: &'a str) -> Option<
 }
 
 impl Inference {
+    /// Counts the messages that a stream has just committed. `input` is the one that its last dead letter names.
+    pub fn count_messages(&self, model: &str, job: &str, messages: u64, dead: u64, input: &str) {
+        let Some(model) = self.inner.routing.table().model(model).cloned() else { return };
+        let input = Some(input).filter(|input| model.schema.knows(input));
+        self.inner.input_health.count_messages(&model, job, Failure::DeadLetters { messages, dead, input });
+    }
+
     /// Counts and logs a request that the server could not read. `request` has only the names of the model and the
     /// version. The caller's error, `refusal`, may quote the body, so the record has `summary` and the input's name.
     pub async fn record_unread(

@@ -16,8 +16,7 @@ use super::imported_numbers::number_in;
 use super::lease::Lease;
 use super::routed_rollout::RoutedRollout;
 use super::routed_rules::{KnownConditions, RoutedRule, RoutedShadow};
-use crate::input_health::ModelCallers;
-use crate::lookups::DefaultStreaks;
+use crate::default_streaks::DefaultStreaks;
 use crate::request_schema::ranking::RankScoreError;
 use crate::request_schema::recent_fields::RecentFields;
 use crate::request_schema::{DeclaredFields, RequestSchema, declared};
@@ -117,7 +116,6 @@ pub struct RoutedModel {
     /// Whether a version has a label such as `version-3` from an import, and the model has no setting `mlserver`.
     pub(crate) has_imported_numbers: bool,
     pub(crate) recent_fields: Arc<RecentFields>,
-    pub(crate) callers: Arc<ModelCallers>,
     pub(crate) default_streaks: DefaultStreaks,
     by_ordinal: HashMap<Ordinal, Arc<RoutedVersion>>,
     by_label: HashMap<String, Arc<RoutedVersion>>,
@@ -193,7 +191,6 @@ impl RoutedModel {
             declared,
             recent_fields: same_model
                 .map_or_else(Arc::default, |previous| Arc::clone(&previous.recent_fields)),
-            callers: same_model.map_or_else(Arc::default, |previous| Arc::clone(&previous.callers)),
             default_streaks: DefaultStreaks::default(),
             by_ordinal,
             by_label,
