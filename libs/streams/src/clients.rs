@@ -13,7 +13,7 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, OwnedMessage};
-use rdkafka::producer::{BaseProducer, Producer, ProducerContext};
+use rdkafka::producer::{Producer, ProducerContext, ThreadedProducer};
 use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 use starling_rows::RowsError;
@@ -61,7 +61,8 @@ const SAMPLE_MESSAGES: usize = 1_000;
 const SAMPLE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) type KafkaConsumer = BaseConsumer<ReaderContext>;
-pub(super) type KafkaProducer = BaseProducer<Reports>;
+/// Its own thread collects the delivery reports and renews the token.
+pub(super) type KafkaProducer = ThreadedProducer<Reports>;
 
 /// Receives the callbacks of a reader.
 pub(super) struct ReaderContext {

@@ -150,8 +150,6 @@ impl<'a> Exchange<'a> {
         status: &mut StreamStatus,
     ) -> Result<(), BatchError> {
         let messages = self.gather(status)?;
-        // The writer may need a new token, which it fetches when polled.
-        self.writer.poll(Duration::ZERO);
 
         let scored = match self.pending.get_mut().take() {
             None if messages.is_empty() => return self.accept_partitions(status),
@@ -378,7 +376,6 @@ impl<'a> Exchange<'a> {
             }
         }
 
-        // Flushing also collects the delivery reports.
         self.flush()?;
         self.writer.context().first_error().map_or(Ok(()), Err)
     }

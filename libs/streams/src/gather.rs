@@ -1,6 +1,6 @@
 //! Takes the next batch of messages from the Kafka consumer, without those of partitions that were revoked meanwhile.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rdkafka::consumer::Consumer;
 use rdkafka::error::KafkaError;
@@ -10,8 +10,6 @@ use super::clients::KafkaConsumer;
 use super::headers::without_own_headers;
 
 const BYTES_MAX: usize = 16 << 20;
-/// Longest wait for further messages, counted from the first of a batch. After it, only buffered messages are added.
-const BATCH_WAIT_MAX: Duration = Duration::from_millis(5);
 /// Longest wait for the first message of a batch.
 const IDLE: Duration = Duration::from_millis(500);
 
@@ -25,29 +23,27 @@ pub(super) struct GatheredBatch {
 }
 
 impl GatheredBatch {
-    /// Adds to `messages` until there are `at_most`. With `has_work`, it does not wait long for a first message.
+    /// Adds buffered messages to `messages` until there are `at_most`. It waits only for the first message, and
+    /// only without `has_work`. Under load, messages gather while the last batch is committed.
     pub(super) fn read(
         reader: &KafkaConsumer,
         messages: Vec<OwnedMessage>,
         at_most: usize,
         has_work: bool,
     ) -> Self {
-        let mut first_received_at = (has_work || !messages.is_empty()).then(Instant::now);
         let mut bytes: usize = messages.iter().map(size).sum();
         let mut batch = Self { messages, ..Self::default() };
         let rebalances = &reader.context().rebalances;
         while batch.messages.len() < at_most && bytes < BYTES_MAX && batch.error.is_none() {
-            // The timeout is computed lazily, so that the clock is not read if a message is already buffered.
-            let timeout =
-                || first_received_at.map_or(IDLE, |first| BATCH_WAIT_MAX.saturating_sub(first.elapsed()));
-            let wait = || if rebalances.has_offer() { None } else { reader.poll(timeout()) };
+            // A poll that handles a rebalance returns nothing, although messages may be buffered.
+            let timeout = if has_work || !batch.messages.is_empty() { Duration::ZERO } else { IDLE };
+            let wait = || if rebalances.has_offer() { None } else { reader.poll(timeout) };
             let polled = reader.poll(Duration::ZERO).or_else(wait);
             batch.revoke(rebalances.take_revoked());
 
             match polled {
                 None => break,
                 Some(Ok(message)) => {
-                    first_received_at.get_or_insert_with(Instant::now);
                     let message = without_own_headers(message);
                     bytes += size(&message);
                     batch.messages.push(message);

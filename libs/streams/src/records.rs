@@ -114,7 +114,7 @@ pub(super) fn send(
                 if started.elapsed() < BROKER_TIMEOUT =>
             {
                 record = again;
-                writer.poll(Duration::from_millis(10));
+                std::thread::sleep(Duration::from_millis(10));
             }
             Err((error, _)) => return Err(error),
         }
