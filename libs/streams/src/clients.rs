@@ -47,6 +47,9 @@ const POLL_INTERVAL_MAX: (&str, &str) = ("max.poll.interval.ms", "3600000");
 const PREFETCH_KIB: (&str, &str) = ("queued.max.messages.kbytes", "8192");
 /// Pause of a reader whose queue is full. With the default of a second, a fast model would run out of messages.
 const FULL_QUEUE_PAUSE: (&str, &str) = ("fetch.queue.backoff.ms", "10");
+/// First pause before the writer repeats a request; later ones double. The brokers refuse a transaction until the last
+/// one's markers are written, which takes far less than the default of 100 ms.
+const RETRY_PAUSE: (&str, &str) = ("retry.backoff.ms", "2");
 /// The default of Kafka's client. A member learns of a rebalance with its next heartbeat.
 const HEARTBEAT_EVERY: (&str, u32) = ("heartbeat.interval.ms", 3_000);
 /// Longest wait for the settings of a topic, which are only needed to warn about its retention.
@@ -141,7 +144,8 @@ impl Reports {
     }
 }
 
-const MESSAGE_BYTES_MAX: &str = "104857600";
+/// The topic limits the size of predictions, so the client's own limit is set high.
+const MESSAGE_BYTES_MAX: (&str, &str) = ("message.max.bytes", "104857600");
 
 /// Settings for the clients of a stream.
 pub(super) struct Setup<'a> {
@@ -197,6 +201,13 @@ impl<'a> Setup<'a> {
         config
     }
 
+    /// Sets the properties that the user has not set.
+    fn set_defaults(&self, config: &mut ClientConfig, defaults: &[(&str, &str)]) {
+        for (name, value) in defaults.iter().filter(|(name, _)| !self.properties.contains_key(*name)) {
+            config.set(*name, *value);
+        }
+    }
+
     /// Opens a reader for the topic, which shares the partitions with its consumer group. Also returns the
     /// group's name.
     pub(super) fn reader(
@@ -248,12 +259,8 @@ impl<'a> Setup<'a> {
             // partition, and would not recover from a truncated log.
             .set("auto.offset.reset", "earliest");
         let heartbeat = (HEARTBEAT_EVERY.0, &*(HEARTBEAT_EVERY.1 / self.stream.speedup).to_string());
-        for (name, value) in [PARTITIONS_EVERY, POLL_INTERVAL_MAX, PREFETCH_KIB, FULL_QUEUE_PAUSE, heartbeat]
-        {
-            if !self.properties.contains_key(name) {
-                config.set(name, value);
-            }
-        }
+        let defaults = [PARTITIONS_EVERY, POLL_INTERVAL_MAX, PREFETCH_KIB, FULL_QUEUE_PAUSE, heartbeat];
+        self.set_defaults(&mut config, &defaults);
         config.create_with_context(self.reader_context())
     }
 
@@ -324,10 +331,7 @@ impl<'a> Setup<'a> {
             // Java clients choose partitions in the same way, so a key stays in its partition.
             .set("partitioner", "murmur2_random")
             .set("linger.ms", "5");
-        if !self.properties.contains_key("message.max.bytes") {
-            // The topic limits the size of predictions, so the client's own limit is set high.
-            config.set("message.max.bytes", MESSAGE_BYTES_MAX);
-        }
+        self.set_defaults(&mut config, &[MESSAGE_BYTES_MAX, RETRY_PAUSE]);
         if self.stream.is_exactly_once {
             config
                 .set("transactional.id", &self.stream.writer)

@@ -33,6 +33,8 @@ const MESSAGES_MAX: usize = 5_000;
 /// than twice as long: a client that does not poll the broker for minutes loses its partitions.
 const BATCH_TIME_TARGET: Duration = Duration::from_secs(1);
 const INITIAL_BATCH_MESSAGES: usize = 64;
+/// Time after a commit in which the brokers are likely to be still writing its markers.
+const MARKERS_TIME: Duration = Duration::from_millis(5);
 /// Longest wait for the brokers to report whether they have a topic.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of messages remembered from failed attempts. Beyond this number all are forgotten, because
@@ -70,6 +72,7 @@ pub(super) struct Exchange<'a> {
     pending: Mutex<Option<(Vec<OwnedMessage>, ScoredBatch)>>,
     /// Messages that have been read but not yet scored.
     prefetched: Vec<OwnedMessage>,
+    committed_at: Instant,
 }
 
 /// The results for a batch of messages.
@@ -140,6 +143,7 @@ impl<'a> Exchange<'a> {
             existing_topics: Vec::new(),
             pending: Mutex::default(),
             prefetched: Vec::new(),
+            committed_at: Instant::now(),
         })
     }
 
@@ -291,24 +295,53 @@ impl<'a> Exchange<'a> {
         let next =
             messages.iter().map(|message| ((message.topic(), message.partition()), message.offset() + 1));
         let offsets = offsets(next.collect())?;
+
+        // Reports of the previous batch are discarded.
+        self.writer.context().take();
+        if self.stream.is_exactly_once {
+            self.write_with_offsets(messages, scoring_results, &offsets)?;
+            log()?;
+            return Ok(self.watchdog.watch(|| self.writer.commit_transaction(BROKER_TIMEOUT))?);
+        }
+
+        // Without a transaction, consumers see even a partly written batch, so that is logged too.
         let written = self.write(messages, scoring_results);
-        if !self.stream.is_exactly_once {
-            // Without a transaction, consumers see even a partly written batch, so that is logged too.
-            if written.is_ok() || self.writer.context().has_delivered_any() {
-                log()?;
-            }
-            written?;
-            return Ok(self.watchdog.watch(|| self.reader.commit(&offsets, CommitMode::Sync))?);
+        if written.is_ok() || self.writer.context().has_delivered_any() {
+            log()?;
         }
         written?;
+        Ok(self.watchdog.watch(|| self.reader.commit(&offsets, CommitMode::Sync))?)
+    }
+
+    /// Begins a transaction, and adds the predictions and the offsets to it.
+    fn write_with_offsets(
+        &self,
+        messages: &[OwnedMessage],
+        scoring_results: Vec<Option<OutgoingMessage>>,
+        offsets: &TopicPartitionList,
+    ) -> Result<(), KafkaError> {
+        self.writer.begin_transaction()?;
         let group = self.reader.group_metadata();
         let group = group.ok_or(KafkaError::ConsumerCommit(RDKafkaErrorCode::UnknownMemberId))?;
-        self.watchdog.watch(|| self.writer.send_offsets_to_transaction(&offsets, &group, BROKER_TIMEOUT))?;
-        log()?;
-        Ok(self.watchdog.watch(|| self.writer.commit_transaction(BROKER_TIMEOUT))?)
+        let send_offsets = || self.writer.send_offsets_to_transaction(offsets, &group, BROKER_TIMEOUT);
+
+        // If the last transaction has not ended on the brokers, the client repeats a write after a fixed 20 ms,
+        // but the offsets after a short pause.
+        if self.committed_at.elapsed() < MARKERS_TIME {
+            self.watchdog.watch(send_offsets)?;
+            return self.write(messages, scoring_results);
+        }
+
+        std::thread::scope(|scope| {
+            let sending = scope.spawn(send_offsets);
+            let written = self.write(messages, scoring_results);
+            let sent = self.watchdog.watch(|| sending.join());
+            written.and(sent.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        })
     }
 
     fn note_commit(&mut self, messages: &[OwnedMessage], dead: usize, status: &mut StreamStatus) {
+        self.committed_at = Instant::now();
         status.latency_ms = age_ms(messages).max(0).cast_unsigned();
         if !self.tried.is_empty() {
             for message in messages {
@@ -343,12 +376,6 @@ impl<'a> Exchange<'a> {
         messages: &[OwnedMessage],
         scoring_results: Vec<Option<OutgoingMessage>>,
     ) -> Result<(), KafkaError> {
-        // Reports of the previous batch are discarded.
-        self.writer.context().take();
-        if self.stream.is_exactly_once {
-            self.writer.begin_transaction()?;
-        }
-
         for (index, (message, outgoing)) in messages.iter().zip(scoring_results).enumerate() {
             let tried = self.sent(message);
             if tried == Some(SendResult::Delivered) {
