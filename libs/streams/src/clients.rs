@@ -18,6 +18,7 @@ use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientConfig, ClientContext, Offset, TopicPartitionList};
 use starling_rows::RowsError;
 
+use super::commits::OffsetCommits;
 use super::offsets::{begin, has_committed};
 use super::rebalances::Rebalances;
 use super::resets::OffsetResets;
@@ -71,6 +72,7 @@ pub(super) type KafkaProducer = ThreadedProducer<Reports>;
 pub(super) struct ReaderContext {
     tokens: Arc<TokenProvider>,
     pub(super) rebalances: Rebalances,
+    pub(super) commits: OffsetCommits,
     resets: Arc<OffsetResets>,
 }
 
@@ -95,7 +97,10 @@ impl ConsumerContext for ReaderContext {
     fn rebalance(&self, reader: &KafkaConsumer, event: RDKafkaRespErr, partitions: &mut TopicPartitionList) {
         match event {
             RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => self.rebalances.offer(reader, partitions),
-            _ => self.rebalances.revoke(reader, partitions),
+            _ => {
+                self.commits.release(reader, partitions);
+                self.rebalances.revoke(reader, partitions);
+            }
         }
     }
 }
@@ -239,7 +244,7 @@ impl<'a> Setup<'a> {
     fn reader_context(&self) -> ReaderContext {
         let tokens = Arc::clone(&self.tokens);
         let resets = Arc::clone(&self.resets);
-        ReaderContext { tokens, rebalances: Rebalances::default(), resets }
+        ReaderContext { tokens, rebalances: Rebalances::default(), commits: OffsetCommits::default(), resets }
     }
 
     /// Creates a consumer for `group`. It joins the group only when it subscribes.

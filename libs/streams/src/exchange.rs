@@ -8,19 +8,21 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rdkafka::consumer::{CommitMode, Consumer};
+use rdkafka::TopicPartitionList;
+use rdkafka::consumer::Consumer;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Message, OwnedMessage, Timestamp};
 use rdkafka::producer::{Producer, PurgeConfig};
-use rdkafka::{Offset, TopicPartitionList};
 
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
+use super::commits::CommitThread;
 use super::flush::flush;
 use super::gather::GatheredBatch;
-use super::offsets::{group_has_no_offsets, has_any_offset, positions};
+use super::offsets::{group_has_no_offsets, has_any_offset, offset_list, positions};
 use super::panics::score_catching_panics;
 use super::records::{is_message_rejected, output_record, send};
 use super::status::{Progress, StatusThread};
@@ -59,8 +61,10 @@ pub(super) struct Exchange<'a> {
     from: &'a str,
     to: &'a str,
     watchdog: &'a ClientWatchdog,
-    reader: KafkaConsumer,
+    reader: Arc<KafkaConsumer>,
     writer: KafkaProducer,
+    /// `None` with transactions.
+    commit_thread: Option<CommitThread>,
     /// The current batch size, in messages.
     batch_size: usize,
     tried: &'a mut SendAttempts,
@@ -128,6 +132,8 @@ impl<'a> Exchange<'a> {
         let writer = writer.map_err(|error| setup.describe(&error))?;
         let reader = watchdog.watch(|| setup.reader(brokers, from, watchdog));
         let (reader, group) = reader.map_err(|error| setup.describe(&error))?;
+        let reader = Arc::new(reader);
+        let commit_thread = (!stream.is_exactly_once).then(|| CommitThread::start(Arc::clone(&reader)));
         Ok(Self {
             stream,
             setup,
@@ -137,6 +143,7 @@ impl<'a> Exchange<'a> {
             watchdog,
             reader,
             writer,
+            commit_thread,
             batch_size: INITIAL_BATCH_MESSAGES,
             tried,
             oldest_ms: 0,
@@ -156,7 +163,12 @@ impl<'a> Exchange<'a> {
         let messages = self.gather(status)?;
 
         let scored = match self.pending.get_mut().take() {
-            None if messages.is_empty() => return self.accept_partitions(status),
+            None if messages.is_empty() => {
+                // The commit may fail because of the very rebalance that waits for the partitions to be accepted.
+                let committed = self.wait_for_commits();
+                self.accept_partitions(status)?;
+                return committed.map_err(|error| BatchError::RetryLater(describe_error(&error)));
+            }
             None => self.score(scorer, &messages),
             // Commits the earlier batch on another thread while the new messages are scored.
             Some((mut earlier, results)) => {
@@ -294,15 +306,15 @@ impl<'a> Exchange<'a> {
         let log = || before_commit.into_iter().try_for_each(|log| log()).map_err(CommitError::NotLogged);
         let next =
             messages.iter().map(|message| ((message.topic(), message.partition()), message.offset() + 1));
-        let offsets = offsets(next.collect())?;
+        let offsets: HashMap<_, _> = next.collect();
 
         // Reports of the previous batch are discarded.
         self.writer.context().take();
-        if self.stream.is_exactly_once {
-            self.write_with_offsets(messages, scoring_results, &offsets)?;
+        let Some(commit_thread) = &self.commit_thread else {
+            self.write_with_offsets(messages, scoring_results, &offset_list(offsets)?)?;
             log()?;
             return Ok(self.watchdog.watch(|| self.writer.commit_transaction(BROKER_TIMEOUT))?);
-        }
+        };
 
         // Without a transaction, consumers see even a partly written batch, so that is logged too.
         let written = self.write(messages, scoring_results);
@@ -310,7 +322,19 @@ impl<'a> Exchange<'a> {
             log()?;
         }
         written?;
-        Ok(self.watchdog.watch(|| self.reader.commit(&offsets, CommitMode::Sync))?)
+
+        let commits = &self.reader.context().commits;
+        if commits.are_overdue() {
+            self.wait_for_commits()?;
+        }
+        commits.add(offsets);
+        commit_thread.wake();
+        Ok(())
+    }
+
+    /// Commits the offsets that the commit thread has not reached yet, or has failed to commit.
+    fn wait_for_commits(&self) -> Result<(), KafkaError> {
+        self.watchdog.watch(|| self.reader.context().commits.commit(&self.reader))
     }
 
     /// Begins a transaction, and adds the predictions and the offsets to it.
@@ -521,7 +545,7 @@ impl<'a> Exchange<'a> {
         for message in messages.iter().chain(&prefetched) {
             first.entry((message.topic(), message.partition())).or_insert_with(|| message.offset());
         }
-        let sought = offsets(first).and_then(|offsets| {
+        let sought = offset_list(first).and_then(|offsets| {
             let sought = self.watchdog.watch(|| self.reader.seek_partitions(offsets, BROKER_TIMEOUT))?;
             sought.elements().iter().try_for_each(|one| one.error())
         });
@@ -537,8 +561,10 @@ impl<'a> Exchange<'a> {
         let scored = self.pending.get_mut().as_ref().map_or(0, |(messages, _)| messages.len());
         let pending = (scored + self.prefetched.len()) as u64;
         // The status thread uses the lag to decide whether the problem is over. While partitions wait to be accepted,
-        // the lag omits them and could mislead it, so the problem is not passed to it.
-        let reason = if self.reader.context().rebalances.has_offer() { "" } else { reason };
+        // the lag omits them and could mislead it, so the problem is not passed to it. Nor does it show failed commits.
+        let context = self.reader.context();
+        let reason =
+            if context.rebalances.has_offer() || context.commits.are_overdue() { "" } else { reason };
         let group = self.group.to_owned();
         let oldest_ms = self.oldest_ms;
         let reason = reason.to_owned();
@@ -550,6 +576,9 @@ impl<'a> Exchange<'a> {
 
 impl Drop for Exchange<'_> {
     fn drop(&mut self) {
+        if let Some(thread) = self.commit_thread.take() {
+            self.watchdog.watch(|| thread.stop());
+        }
         self.reader.context().rebalances.close(&self.reader);
     }
 }
@@ -570,14 +599,6 @@ fn messages_of(batch: GatheredBatch, status: &mut StreamStatus) -> Result<Vec<Ow
 fn age_ms(messages: &[OwnedMessage]) -> i64 {
     let first = messages.iter().filter_map(|message| message.timestamp().to_millis()).min();
     first.map_or(0, |first| Timestamp::now().to_millis().unwrap_or_default() - first)
-}
-
-fn offsets(by_partition: HashMap<(&str, i32), i64>) -> Result<TopicPartitionList, KafkaError> {
-    let mut offsets = TopicPartitionList::new();
-    for ((topic, partition), offset) in by_partition {
-        offsets.add_partition_offset(topic, partition, Offset::Offset(offset))?;
-    }
-    Ok(offsets)
 }
 
 /// Number of messages to take next, after `answered` messages took this long.

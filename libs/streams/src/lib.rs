@@ -3,6 +3,7 @@
 //! transaction.
 
 mod clients;
+mod commits;
 mod exchange;
 mod flush;
 mod gather;

@@ -66,6 +66,17 @@ pub(super) fn group_has_no_offsets(reader: &KafkaConsumer, topic: &str) -> bool 
         .is_ok_and(|offsets| !has_any_offset(&offsets))
 }
 
+/// Takes offsets by topic and partition.
+pub(super) fn offset_list<'a>(
+    by_partition: impl IntoIterator<Item = ((&'a str, i32), i64)>,
+) -> Result<TopicPartitionList, KafkaError> {
+    let mut offsets = TopicPartitionList::new();
+    for ((topic, partition), offset) in by_partition {
+        offsets.add_partition_offset(topic, partition, Offset::Offset(offset))?;
+    }
+    Ok(offsets)
+}
+
 pub(super) fn has_any_offset(committed: &TopicPartitionList) -> bool {
     committed.elements().iter().any(|entry| matches!(entry.offset(), Offset::Offset(_)))
 }

@@ -129,3 +129,62 @@ fn a_pattern_has_the_lag_of_its_topics() {
         assert_eq!(status::lag(&observer, name, &assigned), Ok(4), "{name}");
     }
 }
+
+/// Runs the stream until it has scored so many messages in all.
+fn score(exchange: &mut Exchange<'_>, scored: &mut Scored, count: usize) {
+    let deadline = Instant::now() + BROKER_TIMEOUT * 4;
+    while scored.0.len() < count {
+        assert!(Instant::now() < deadline, "only {:?} were scored", scored.0);
+        let _ = exchange.next(scored, &mut StreamStatus::default());
+    }
+}
+
+fn committed(stream: &Stream) -> Vec<Offset> {
+    let brokers = topic(&stream.from).unwrap().0;
+    let observer = Setup::new(stream, false).unwrap().observer(brokers, &stream.group).unwrap();
+    let mut partitions = TopicPartitionList::new();
+    partitions.add_partition_range("rows", 0, 1);
+    let committed = observer.committed_offsets(partitions, BROKER_TIMEOUT).unwrap();
+    committed.elements().iter().map(|partition| partition.offset()).collect()
+}
+
+#[test]
+fn a_failed_commit_is_reported_and_repeated_without_scoring_again() {
+    let (brokers, stream) = started_stream();
+    let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED;
+    brokers.request_errors(RDKafkaApiKey::OffsetCommit, &[refused; 100]);
+    let setup = Setup::new(&stream, false).unwrap();
+    let watchdog = ClientWatchdog::default();
+    let mut tried = SendAttempts::new();
+    let mut exchange = Exchange::open(&stream, &setup, &watchdog, &mut tried).unwrap();
+    let mut scored = Scored::default();
+    score(&mut exchange, &mut scored, 4);
+
+    let reason = until_it_waits(&mut exchange, &mut Scored::default());
+    assert!(reason.contains("authorization failed"), "{reason}");
+    assert_eq!(committed(&stream), [Offset::Offset(2), Offset::Invalid]);
+
+    brokers.clear_request_errors(RDKafkaApiKey::OffsetCommit);
+    for _ in 0..2 {
+        assert!(exchange.next(&mut scored, &mut StreamStatus::default()).is_ok());
+    }
+    assert_eq!(committed(&stream), [Offset::Offset(3); 2]);
+    assert_eq!(scored.0.len(), 4);
+}
+
+#[test]
+fn offsets_are_committed_before_their_partitions_are_given_up() {
+    let (brokers, stream) = started_stream();
+    let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED;
+    brokers.request_errors(RDKafkaApiKey::OffsetCommit, &[refused; 100]);
+    let setup = Setup::new(&stream, false).unwrap();
+    let watchdog = ClientWatchdog::default();
+    let mut tried = SendAttempts::new();
+    let mut exchange = Exchange::open(&stream, &setup, &watchdog, &mut tried).unwrap();
+    score(&mut exchange, &mut Scored::default(), 4);
+    until_it_waits(&mut exchange, &mut Scored::default());
+
+    brokers.clear_request_errors(RDKafkaApiKey::OffsetCommit);
+    drop(exchange);
+    assert_eq!(committed(&stream), [Offset::Offset(3); 2]);
+}
