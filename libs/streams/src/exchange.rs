@@ -18,10 +18,11 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Message, OwnedMessage, Timestamp};
 use rdkafka::producer::{Producer, PurgeConfig};
 
+use super::batch_size::{INITIAL_MESSAGES, MESSAGES_MAX, next_size};
 use super::clients::{BROKER_TIMEOUT, KafkaConsumer, KafkaProducer, Setup, describe_error};
 use super::commits::CommitThread;
 use super::flush::flush;
-use super::gather::GatheredBatch;
+use super::gather::{GatheredBatch, is_full};
 use super::offsets::{group_has_no_offsets, has_any_offset, offset_list, positions};
 use super::panics::score_catching_panics;
 use super::records::{is_message_rejected, output_record, send};
@@ -29,12 +30,6 @@ use super::status::{Progress, StatusThread};
 use super::watchdog::ClientWatchdog;
 use super::{BeforeCommit, MessageScorer, OutgoingMessage, Stream, StreamStatus, registry, topic};
 
-/// Maximum number of messages in a transaction. A transaction costs the same whatever its size.
-const MESSAGES_MAX: usize = 5_000;
-/// Target for the time to score a batch. Batches grow if they finish sooner, and shrink if they take more
-/// than twice as long: a client that does not poll the broker for minutes loses its partitions.
-const BATCH_TIME_TARGET: Duration = Duration::from_secs(1);
-const INITIAL_BATCH_MESSAGES: usize = 64;
 /// Time after a commit in which the brokers are likely to be still writing its markers.
 const MARKERS_TIME: Duration = Duration::from_millis(5);
 /// Longest wait for the brokers to report whether they have a topic.
@@ -70,8 +65,8 @@ pub(super) struct Exchange<'a> {
     tried: &'a mut SendAttempts,
     /// The age of the oldest message since the status was last requested.
     oldest_ms: i64,
-    /// Topics that the brokers were found to have, since the last failed write.
-    existing_topics: Vec<&'a str>,
+    /// Topics that the brokers were found to have since the last failed write, with their numbers of partitions.
+    existing_topics: HashMap<&'a str, usize>,
     /// The batch that is scored, and will be written while the next one is scored.
     pending: Mutex<Option<(Vec<OwnedMessage>, ScoredBatch)>>,
     /// Messages that have been read but not yet scored.
@@ -144,10 +139,10 @@ impl<'a> Exchange<'a> {
             reader,
             writer,
             commit_thread,
-            batch_size: INITIAL_BATCH_MESSAGES,
+            batch_size: INITIAL_MESSAGES,
             tried,
             oldest_ms: 0,
-            existing_topics: Vec::new(),
+            existing_topics: HashMap::new(),
             pending: Mutex::default(),
             prefetched: Vec::new(),
             committed_at: Instant::now(),
@@ -175,13 +170,17 @@ impl<'a> Exchange<'a> {
                 let dead = results.dead;
                 let exchange = &*self;
                 let written = &earlier;
-                let is_full = messages.len() >= self.batch_size;
+                let has_backlog = is_full(&messages, self.batch_size);
                 let (committed, scored) = std::thread::scope(|scope| {
                     let committing = scope.spawn(move || {
                         exchange.commit(written, results)?;
                         // Reading must wait until now, because a rebalance must not happen during a
                         // transaction.
-                        Ok(if is_full { exchange.read(Vec::new(), true) } else { GatheredBatch::default() })
+                        Ok(if has_backlog {
+                            exchange.read(Vec::new(), true)
+                        } else {
+                            GatheredBatch::default()
+                        })
                     });
                     let scored = exchange.score(scorer, &messages);
                     (committing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), scored)
@@ -210,8 +209,9 @@ impl<'a> Exchange<'a> {
         };
         let (scored, took) = scored.map_err(|reason| self.rewind_reader(&messages, reason))?;
 
-        let has_backlog = messages.len() >= self.batch_size;
-        self.batch_size = next_size(self.batch_size, messages.len(), took);
+        let has_backlog = is_full(&messages, self.batch_size);
+        let partitions = self.existing_topics.get(self.to).copied().unwrap_or_default();
+        self.batch_size = next_size(self.batch_size, messages.len(), took, partitions);
         self.oldest_ms = self.oldest_ms.max(age_ms(&messages));
         let dead = scored.dead;
         if dead < messages.len() {
@@ -508,29 +508,31 @@ impl<'a> Exchange<'a> {
         if !missing_topic_codes.contains(&code) {
             return None;
         }
-        [self.to, &self.stream.dead_letters].into_iter().find_map(|topic| self.has_topic(topic).err())
+        [self.to, &self.stream.dead_letters].into_iter().find_map(|topic| self.count_partitions(topic).err())
     }
 
     /// Fails at once if the topic does not exist. Writing to it would take up to a minute to fail.
     fn require_topic(&mut self, topic: &'a str) -> Result<(), String> {
-        if !self.existing_topics.contains(&topic) && self.has_topic(topic)? {
-            self.existing_topics.push(topic);
+        if !self.existing_topics.contains_key(topic)
+            && let Some(partitions) = self.count_partitions(topic)?
+        {
+            self.existing_topics.insert(topic, partitions);
         }
         Ok(())
     }
 
-    /// Returns an error if the brokers report that the topic does not exist, and false if they give no clear
+    /// Returns an error if the brokers report that the topic does not exist, and `None` if they give no clear
     /// response.
-    fn has_topic(&self, topic: &str) -> Result<bool, String> {
+    fn count_partitions(&self, topic: &str) -> Result<Option<usize>, String> {
         let client = self.writer.client();
         let Ok(metadata) = self.watchdog.watch(|| client.fetch_metadata(Some(topic), CHECK_TIMEOUT)) else {
-            return Ok(false);
+            return Ok(None);
         };
         let unknown = Some(RDKafkaErrorCode::UnknownTopicOrPartition);
         if metadata.topics().iter().any(|one| one.error().map(Into::into) == unknown) {
             Err(format!("the brokers have no topic {topic}"))
         } else {
-            Ok(true)
+            Ok(metadata.topics().first().map(|topic| topic.partitions().len()))
         }
     }
 
@@ -599,34 +601,4 @@ fn messages_of(batch: GatheredBatch, status: &mut StreamStatus) -> Result<Vec<Ow
 fn age_ms(messages: &[OwnedMessage]) -> i64 {
     let first = messages.iter().filter_map(|message| message.timestamp().to_millis()).min();
     first.map_or(0, |first| Timestamp::now().to_millis().unwrap_or_default() - first)
-}
-
-/// Number of messages to take next, after `answered` messages took this long.
-fn next_size(batch_size: usize, answered: usize, took: Duration) -> usize {
-    if took > BATCH_TIME_TARGET * 2 {
-        (batch_size / 2).max(1)
-    } else if took < BATCH_TIME_TARGET && answered == batch_size {
-        let factor = if took < BATCH_TIME_TARGET / 8 { 4 } else { 2 };
-        (batch_size * factor).min(MESSAGES_MAX)
-    } else {
-        batch_size
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn slow_models_get_few_messages_at_once_and_fast_ones_many() {
-        let slow = Duration::from_secs(10);
-        let fast = Duration::from_millis(20);
-        assert_eq!(next_size(64, 64, slow), 32);
-        assert_eq!(next_size(1, 1, slow), 1);
-        assert_eq!(next_size(64, 64, fast), 256);
-        assert_eq!(next_size(64, 64, BATCH_TIME_TARGET / 2), 128);
-        assert_eq!(next_size(64, 63, fast), 64, "no more have come");
-        assert_eq!(next_size(4_000, 4_000, fast), 5_000);
-        assert_eq!(next_size(64, 64, BATCH_TIME_TARGET), 64);
-    }
 }

@@ -73,6 +73,11 @@ impl GatheredBatch {
     }
 }
 
+/// Whether a limit has ended the batch, so that more messages are likely to wait.
+pub(super) fn is_full(messages: &[OwnedMessage], at_most: usize) -> bool {
+    messages.len() >= at_most || messages.iter().map(size).sum::<usize>() >= BYTES_MAX
+}
+
 fn size(message: &OwnedMessage) -> usize {
     message.payload().map_or(0, <[u8]>::len) + message.key().map_or(0, <[u8]>::len)
 }

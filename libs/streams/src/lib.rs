@@ -2,6 +2,7 @@
 //! `read_committed` see one prediction for each message, because predictions and offsets are committed in one
 //! transaction.
 
+mod batch_size;
 mod clients;
 mod commits;
 mod exchange;

@@ -22,7 +22,7 @@ use crate::output_samples::OutputSampler;
 use crate::routing::router::Routed;
 
 /// Maximum number of requests whose counting may be deferred until their stream transaction commits.
-const HELD_MAX: u64 = 100_000;
+const HELD_MAX: u64 = 400_000;
 
 #[derive(Debug, Default)]
 pub struct RequestCounts {
