@@ -47,7 +47,6 @@ pub use placement::memory_budget::MemoryBudget;
 pub use placement::node_ready::MissingVersion;
 pub use request::decision_parameters::DecisionParameters;
 pub use request::serve::{Inference, InferenceConfig, Prediction};
-pub use response_budget::with_commas;
 pub use scheduling::run_cost::MAX_BATCH_MAX;
 pub use starling_engine::parameters::ParameterMap;
 pub use traffic::run_statistics::FailureCounts;

@@ -11,6 +11,7 @@ use starling_domain::models::TensorSpec;
 use starling_engine::InferError;
 use starling_engine::error::Overload;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_strings::with_commas;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::scheduling::admission::{RETRY_AFTER, content_bytes};
@@ -148,15 +149,6 @@ fn too_large(rows: u64, bytes: u64, fitting_rows: u64) -> InferError {
         with_commas(fitting_rows),
         if fitting_rows == 1 { "row" } else { "rows" }
     ))
-}
-
-/// Formats a count such as `2,000`.
-pub fn with_commas(number: u64) -> String {
-    if number < 1_000 {
-        number.to_string()
-    } else {
-        format!("{},{:03}", with_commas(number / 1_000), number % 1_000)
-    }
 }
 
 /// The budget of a node with this `max_request_bytes_in_flight`.

@@ -1,4 +1,4 @@
-//! Quotes a user's text for SQL or the shell, and shortens it for display.
+//! Quotes a user's text for SQL or the shell, and formats texts and counts for display.
 
 use std::borrow::Cow;
 
@@ -25,4 +25,64 @@ pub fn shorten(text: &str, max: usize) -> Cow<'_, str> {
         return text.into();
     }
     text.chars().take(max.saturating_sub(1)).chain((max > 0).then_some('…')).collect()
+}
+
+/// Formats a count such as `2,000`.
+pub fn with_commas(number: u64) -> String {
+    if number < 1_000 {
+        number.to_string()
+    } else {
+        format!("{},{:03}", with_commas(number / 1_000), number % 1_000)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn a_text_is_cut_between_characters_and_only_if_it_is_too_long() {
+        for (text, max, expected) in [
+            ("", 0, ""),
+            ("", 4, ""),
+            ("🐦", 0, ""),
+            ("🐦", 1, "🐦"),
+            ("🐦🐦", 1, "…"),
+            ("🐦🐦🐦", 2, "🐦…"),
+            ("🐦🐦🐦", 3, "🐦🐦🐦"),
+            ("füür", 4, "füür"),
+            ("füüür", 4, "füü…"),
+        ] {
+            assert_eq!(shorten(text, max), expected, "{text} {max}");
+        }
+    }
+
+    #[test]
+    fn a_count_has_a_comma_before_every_third_digit() {
+        assert_eq!([0, 999, 1_000, 12_003_040].map(with_commas), ["0", "999", "1,000", "12,003,040"]);
+    }
+
+    #[test]
+    fn only_words_that_need_quotes_get_them() {
+        assert_eq!(["a=b/c.d", "", "a b", "it's"].map(shell_word), ["a=b/c.d", "''", "'a b'", r"'it'\''s'"]);
+    }
+
+    /// The alphabet spells no command, so that a mistake in the quoting runs nothing.
+    fn word() -> impl Strategy<Value = String> {
+        r#"(''|[-_:,=@+%'"\\$`!*?#~;&|(){} \t\nQü🐦]){0,8}"#
+    }
+
+    proptest! {
+        #[test]
+        fn words_come_back_from_the_shell_unchanged(words in prop::collection::vec(word(), 1..8)) {
+            let quoted = Vec::from_iter(words.iter().map(|word| shell_word(word))).join(" ");
+            let script = format!(r"printf '%s\000' {quoted}");
+            let output = Command::new("sh").arg("-c").arg(&script).output().unwrap();
+            prop_assert_eq!(String::from_utf8(output.stdout).unwrap(), words.join("\0") + "\0", "{}", script);
+        }
+    }
 }

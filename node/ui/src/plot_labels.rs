@@ -3,6 +3,8 @@
 //! The browser decides the width of a plot, so labels are placed for the narrowest one. In a wider plot they only
 //! move apart.
 
+use starling_strings::shorten;
+
 const WIDTH_MIN_PX: f64 = 270.0;
 /// As in `page.css`.
 pub(super) const HEIGHT_PX: f64 = 128.0;
@@ -57,11 +59,7 @@ pub(super) fn place<'a>(
     mut covered: Vec<LabelBox>,
 ) -> Vec<PlacedLabel> {
     let position_label = |(x, text): (f64, &str)| {
-        let text = if text.chars().count() > CHARACTERS_MAX {
-            text.chars().take(CHARACTERS_MAX - 1).chain(['…']).collect()
-        } else {
-            text.to_owned()
-        };
+        let text = shorten(text, CHARACTERS_MAX).into_owned();
         let line = x * WIDTH_MIN_PX / 100.0;
         let is_left_of_line = x > 50.0;
         let left = if is_left_of_line { line - width(&text) } else { line };

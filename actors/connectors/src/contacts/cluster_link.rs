@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 
 use serde_json::Value;
 use starling_domain::{ClusterId, Resource};
+use starling_strings::shorten;
 
-use super::message::{Message, shortened};
+use super::message::Message;
 
 /// Label of a contact that holds the name of the cluster.
 const LABEL: &str = "cluster";
@@ -57,8 +58,9 @@ impl ClusterLink {
     pub fn new(id: ClusterId, node_url: &str, contact: Option<&Resource>) -> Self {
         let document = contact.and_then(|contact| serde_json::from_str::<Value>(&contact.document).ok());
         let name = document.as_ref().and_then(|document| document["metadata"]["labels"][LABEL].as_str());
-        let name =
-            name.map(|name| shortened(name.replace(char::is_control, " ").trim(), NAME_CHARACTERS_MAX));
+        let name = name.map(|name| {
+            shorten(name.replace(char::is_control, " ").trim(), NAME_CHARACTERS_MAX).into_owned()
+        });
         let url = document.as_ref().and_then(|document| document["metadata"]["labels"][URL_LABEL].as_str());
         let url = url.filter(|url| is_cluster_url(url)).unwrap_or(node_url).trim_end_matches('/').to_owned();
         Self { id: id.to_string(), name: name.filter(|name| !name.is_empty()), url }

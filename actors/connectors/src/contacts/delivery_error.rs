@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use http::StatusCode;
 use starling_resources::SecretError;
+use starling_strings::shorten;
 use thiserror::Error;
-
-use super::message::shortened;
 
 /// Maximum length, in characters, of the text that lists the rejected recipients of an email.
 const MISSED_CHARACTERS_MAX: usize = 350;
@@ -114,7 +113,7 @@ impl fmt::Display for UndeliveredMail {
             .iter()
             .chain(&self.deferred_mailboxes)
             .map(|(to, refusal)| format!("{to} was not notified: {refusal}"));
-        f.write_str(&shortened(&descriptions.collect::<Vec<_>>().join("; "), MISSED_CHARACTERS_MAX))
+        f.write_str(&shorten(&descriptions.collect::<Vec<_>>().join("; "), MISSED_CHARACTERS_MAX))
     }
 }
 

@@ -6,9 +6,10 @@ use lettre::transport::smtp::authentication::Credentials;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use starling_resources::{FieldError, Secret};
+use starling_strings::shorten;
 
 use super::delivery_error::{DeliveryError, UndeliveredMail};
-use super::message::{Message, shortened};
+use super::message::Message;
 use super::smtp::SmtpServer;
 
 const SUBJECT_MAX: usize = 200;
@@ -138,7 +139,7 @@ impl Email {
         let thread = mail_id(&format!("{cluster}.{}", message.about));
         let mut mail = lettre::Message::builder()
             .from(from)
-            .subject(shortened(&message.title.replace(char::is_control, " "), SUBJECT_MAX))
+            .subject(shorten(&message.title.replace(char::is_control, " "), SUBJECT_MAX))
             .message_id(Some(mail_id(&message.id)))
             .in_reply_to(thread.clone())
             .references(thread)

@@ -4,9 +4,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_resources::{FieldError, Secret};
+use starling_strings::shorten;
 
 use super::address::Address;
-use super::message::{Message, shortened};
+use super::message::Message;
 
 const API: &str = "https://api.github.com";
 const API_VERSION: &str = "2022-11-28";
@@ -58,8 +59,8 @@ impl GitHub {
             "event_type": self.event(),
             "client_payload": {
                 "id": message.id,
-                "title": shortened(&message.title, TEXT_CHARACTERS_MAX),
-                "why": shortened(&message.reason, TEXT_CHARACTERS_MAX),
+                "title": shorten(&message.title, TEXT_CHARACTERS_MAX),
+                "why": shorten(&message.reason, TEXT_CHARACTERS_MAX),
                 "severity": message.severity.name(),
                 "command": message.command,
                 "labels": message.labels,

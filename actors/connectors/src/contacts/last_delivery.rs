@@ -9,10 +9,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use starling_domain::Resource;
 use starling_domain::resources::{Detail, DetailUpdate};
+use starling_strings::shorten;
 
 use super::contact_status::{ContactState, ContactStatus};
 use super::delivery_error::DeliveryError;
-use super::message::{Message, shortened};
+use super::message::Message;
 
 /// Name of the detail that holds the result.
 pub const LAST_MESSAGE: &str = "last message";
@@ -79,7 +80,7 @@ impl LastDelivery {
         };
         let reason = outcome.as_ref().err().map(ToString::to_string).unwrap_or_default();
         let thread = if message.entry.is_some() { message.about.clone() } else { String::new() };
-        let reason = shortened(&reason, REASON_CHARACTERS_MAX);
+        let reason = shorten(&reason, REASON_CHARACTERS_MAX).into_owned();
         let revision = recipient.revision.get();
         let after_status = ContactStatus::new(current).map(|status| status.since).unwrap_or_default();
         Self { state, reason, revision, entry: message.entry, thread, after_status }

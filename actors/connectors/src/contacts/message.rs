@@ -120,15 +120,6 @@ impl Message {
     }
 }
 
-/// Shortens a text to `max` characters. An ellipsis replaces the rest.
-pub fn shortened(text: &str, max: usize) -> String {
-    match text.char_indices().nth(max.saturating_sub(1)) {
-        // The last allowed character gives way to the ellipsis only if more text follows it.
-        Some((end, last)) if end + last.len_utf8() < text.len() => format!("{}…", &text[..end]),
-        _ => text.to_owned(),
-    }
-}
-
 #[cfg(test)]
 pub(super) fn example(condition: SubjectState) -> Message {
     Message {
@@ -145,17 +136,5 @@ pub(super) fn example(condition: SubjectState) -> Message {
         command: "starling rollout status digits-v2".to_owned(),
         at: WallTime::from_unix_micros(1_700_000_000_000_000),
         details: serde_json::json!({ "event": "held" }),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_text_is_cut_between_characters_and_only_if_it_is_too_long() {
-        for (text, formatted) in [("füür", "füür"), ("füüür", "füü…"), ("", "")] {
-            assert_eq!(shortened(text, 4), formatted);
-        }
     }
 }

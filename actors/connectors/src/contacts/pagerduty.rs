@@ -4,9 +4,10 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_resources::Secret;
+use starling_strings::shorten;
 
 use super::address::Address;
-use super::message::{Message, SubjectState, shortened};
+use super::message::{Message, SubjectState};
 
 const HOST: &str = "https://events.pagerduty.com";
 /// Limits of PagerDuty, in characters.
@@ -32,7 +33,7 @@ impl PagerDuty {
 
 /// Returns the events for a message. A test opens an incident and resolves it. `source` is the cluster.
 pub(super) fn events(message: &Message, routing_key: &str, source: &str) -> Vec<Value> {
-    let dedup_key = shortened(&format!("starling/{source}/{}", message.about), DEDUP_KEY_MAX);
+    let dedup_key = shorten(&format!("starling/{source}/{}", message.about), DEDUP_KEY_MAX).into_owned();
     let resolve = json!({ "routing_key": routing_key, "event_action": "resolve", "dedup_key": dedup_key });
     if message.condition == SubjectState::Over {
         return vec![resolve];
@@ -48,7 +49,7 @@ pub(super) fn events(message: &Message, routing_key: &str, source: &str) -> Vec<
         "event_action": "trigger",
         "dedup_key": dedup_key,
         "payload": {
-            "summary": shortened(&summary, SUMMARY_MAX),
+            "summary": shorten(&summary, SUMMARY_MAX),
             "source": source,
             "severity": message.severity.name(),
             "component": "starling",

@@ -5,9 +5,9 @@ use std::time::Duration;
 use http::Uri;
 use starling_resources::http::header::AUTHORIZATION;
 use starling_resources::http::{Client, Credentials, ErrorKind, HeaderName, HeaderValue, Request, Url};
+use starling_strings::shorten;
 
 use super::delivery_error::DeliveryError;
-use super::message::shortened;
 
 /// Standard Webhooks recommends 15 to 30 seconds, because a function may have to start first.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -53,7 +53,7 @@ impl Webhooks {
                     Some(location) => format!("it leads to {}", without_secrets(location)),
                     None => rejection.body.replace(char::is_control, " "),
                 };
-                let message = shortened(text.trim(), REFUSAL_CHARACTERS_MAX);
+                let message = shorten(text.trim(), REFUSAL_CHARACTERS_MAX).into_owned();
                 DeliveryError::Refused {
                     status: rejection.status,
                     message,

@@ -4,8 +4,9 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_resources::Secret;
+use starling_strings::shorten;
 
-use super::message::{Message, shortened};
+use super::message::Message;
 
 /// Limits of Slack, in characters.
 const TEXT_MAX: usize = 3_000;
@@ -28,7 +29,7 @@ pub(super) fn body(message: &Message) -> Value {
     } else {
         format!("*{}*\n{}", escaped(title), escaped(reason))
     };
-    let markdown = |text: &str, max| json!({ "type": "mrkdwn", "text": shortened(text, max) });
+    let markdown = |text: &str, max| json!({ "type": "mrkdwn", "text": shorten(text, max) });
     let fields = labels.iter().map(|(name, value)| format!("*{name}*\n{}", escaped(value)));
     let fields: Vec<Value> = fields.take(FIELDS_MAX).map(|field| markdown(&field, FIELD_MAX)).collect();
     let footer = [
@@ -38,7 +39,7 @@ pub(super) fn body(message: &Message) -> Value {
     ];
     let footer: Vec<Value> = footer.into_iter().flatten().map(|text| markdown(&text, FIELD_MAX)).collect();
     json!({
-        "text": shortened(&escaped(&sentence), TEXT_MAX),
+        "text": shorten(&escaped(&sentence), TEXT_MAX),
         "blocks": [
             { "type": "section", "text": markdown(&section, TEXT_MAX), "fields": fields },
             { "type": "context", "elements": footer },

@@ -9,10 +9,10 @@ use lettre::transport::smtp::authentication::{Credentials, Mechanism};
 use lettre::transport::smtp::client::{AsyncSmtpConnection, TlsParameters};
 use lettre::transport::smtp::commands::{Data, Mail, Rcpt};
 use lettre::transport::smtp::extension::{ClientId, Extension, MailBodyParameter, MailParameter};
+use starling_strings::shorten;
 
 use super::delivery_error::{DeliveryError, UndeliveredMail};
 use super::email::TlsMode;
-use super::message::shortened;
 
 /// Time limit for all steps before the body of the mail is sent.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -106,7 +106,7 @@ impl SmtpServer<'_> {
                     } else {
                         &mut missed.deferred_mailboxes
                     };
-                    refusals.insert(email.to_string(), shortened(&error.to_string(), REASON_MAX));
+                    refusals.insert(email.to_string(), shorten(&error.to_string(), REASON_MAX).into_owned());
                 }
                 Err(error) => return Err(delivery_error(&error)),
             }
@@ -145,7 +145,7 @@ fn is_ascii(address: &Address) -> bool {
 
 fn delivery_error(error: &Error) -> DeliveryError {
     let is_final = error.is_permanent() || error.is_client();
-    DeliveryError::Mail { is_final, reason: shortened(&error.to_string(), REASON_MAX) }
+    DeliveryError::Mail { is_final, reason: shorten(&error.to_string(), REASON_MAX).into_owned() }
 }
 
 /// Returns the name for the `EHLO` greeting. It is the machine's host name if that is fully qualified. Strict servers

@@ -3,8 +3,9 @@
 
 use http::Uri;
 use serde_json::{Value, json};
+use starling_strings::shorten;
 
-use super::message::{Message, shortened};
+use super::message::Message;
 
 /// Domains on which Microsoft runs flows.
 const HOSTS: [&str; 2] = [".logic.azure.com", ".powerplatform.com"];
@@ -27,7 +28,7 @@ fn is_flow(url: &str) -> bool {
 }
 
 fn card(message: &Message) -> Value {
-    let text = |text: &str| json!({ "type": "TextBlock", "text": shortened(text, TEXT_MAX), "wrap": true });
+    let text = |text: &str| json!({ "type": "TextBlock", "text": shorten(text, TEXT_MAX), "wrap": true });
     let mut title = text(&message.title);
     title["weight"] = json!("Bolder");
     let mut command = text(&message.command);

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde_json::Value;
-use starling_connectors::contacts::message::shortened;
 use starling_connectors::sources::identity::fingerprint;
 use starling_domain::resources::DetailUpdate;
 use starling_domain::rollouts::{RolloutOutcome, RolloutPhase};
@@ -25,6 +24,7 @@ use starling_resources::document::spec_of;
 use starling_resources::duration::ManifestDuration;
 use starling_rollouts::release::{ReleaseState, ReleaseStep, next_step, rollout_name, short_name};
 use starling_rollouts::rollout::plan::outcome_name;
+use starling_strings::shorten;
 
 use super::run::{
     AutomationRun, PushedVersion, RunNotification, RunRecord, RunState, begin_run, pause_of, runs_of,
@@ -410,7 +410,7 @@ pub(super) fn end_run(
     now: StepTime,
 ) -> DetailUpdate {
     let RunOutcome { stage, reason, rollout, is_reported } = outcome;
-    let reason = shortened(&reason, REASON_CHARACTERS_MAX);
+    let reason = shorten(&reason, REASON_CHARACTERS_MAX).into_owned();
     let was_notified = current.before(run).next().is_some_and(|before| before.run.is_notified);
     let notification = match stage {
         RunState::Failed if !is_reported && !is_failure_already_reported(current, run, &reason) => {
@@ -466,7 +466,7 @@ pub(super) fn record_failure(
     if !error.is_transient || tries >= TRIES_MAX {
         return end_run(current, run, RunOutcome::failed(error.reason.as_str()), now);
     }
-    let reason = shortened(&error.reason, REASON_CHARACTERS_MAX);
+    let reason = shorten(&error.reason, REASON_CHARACTERS_MAX).into_owned();
     let requested = error.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX);
     let retry_after_seconds = requested.as_secs_f64().ceil() as u32;
     update_run(

@@ -2,11 +2,11 @@
 //! (notification channels) if the source keeps failing. A fingerprint identifies the content of the source's model.
 
 use serde::{Deserialize, Serialize};
-use starling_connectors::contacts::message::shortened;
 use starling_connectors::sources::ResolvedSource;
 use starling_domain::Resource;
 use starling_domain::resources::DetailUpdate;
 use starling_jobs::run::{format_time, set_detail};
+use starling_strings::shorten;
 
 use super::next::{AutomationState, CHANGED, RunOutcome, StepTime, end_run};
 use super::run::{AutomationRun, PushedVersion, RunNotification, RunRecord, RunState, begin_run, update_run};
@@ -160,7 +160,7 @@ fn end_with_same_outcome(
 /// Records a failed poll. After the contacts were notified, only a new reason is written to the Raft log.
 pub(super) fn on_failure(current: &AutomationState, reason: &str, now: StepTime) -> Option<DetailUpdate> {
     let stored = PollFailure::new(&current.resource).unwrap_or_default();
-    let reason = shortened(reason, REASON_CHARACTERS_MAX);
+    let reason = shorten(reason, REASON_CHARACTERS_MAX).into_owned();
     if stored.failures >= FAILURES_BEFORE_NOTIFYING {
         if reason == stored.reason {
             return None;

@@ -95,8 +95,7 @@ fn update(declared: &Resource, about: Arc<str>, text: Arc<str>, is_deletion: boo
 }
 
 fn digest_of_query(factors: &Factors) -> String {
-    let digest = Sha256::digest(factors.background.trim());
-    digest[..QUERY_BYTES].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&Sha256::digest(factors.background.trim())[..QUERY_BYTES])
 }
 
 #[cfg(test)]

@@ -344,7 +344,7 @@ impl InferenceLogInner {
 }
 
 fn digest(content: &[u8]) -> String {
-    Sha256::digest(content).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(content))
 }
 
 /// Returns a background's input tensors, except those named in `redacted`, which may no longer be logged.

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_serving::erasure::{ErasedRow, Erasure, LabelSpan};
+use starling_strings::sql_string;
 
 use super::worker_protocol::{MatchedDecisions, MatchedRequest};
 use crate::feedback::label::REQUEST_ID_BYTES_MAX;
@@ -149,7 +150,7 @@ pub(super) fn labels(erasure: &Erasure) -> Vec<String> {
                 rows.push(format!("{row}:{request_id}"));
             }
             (Some(LabelSpan { request_id, from, until }), row) => {
-                let mut all = vec![format!("request_id = {}", quoted(request_id))];
+                let mut all = vec![format!("request_id = {}", sql_string(request_id))];
                 all.extend(row.map(|row| format!("\"row\" = {row}")));
                 all.extend(from.map(|from| format!("{MICROS} >= {from}")));
                 all.extend(until.map(|until| format!("{MICROS} < {until}")));
@@ -182,7 +183,7 @@ fn by_decision(erasure: &Erasure) -> Vec<String> {
 fn for_model(erasure: &Erasure, alternatives: Vec<String>) -> Vec<String> {
     let condition = |chunk: &[String]| match erasure.model.as_str() {
         "" => any_of(chunk),
-        model => format!("model = {} AND ({})", quoted(model), any_of(chunk)),
+        model => format!("model = {} AND ({})", sql_string(model), any_of(chunk)),
     };
     alternatives.chunks(ALTERNATIVES_MAX).map(condition).collect()
 }
@@ -204,12 +205,8 @@ pub(super) fn any_of(conditions: &[String]) -> String {
 
 /// Returns the condition `column IN (...)`, or `None` if there are no values.
 pub(super) fn is_one_of(column: &str, values: &[impl AsRef<str>]) -> Option<String> {
-    let values = Vec::from_iter(values.iter().map(|value| quoted(value.as_ref())));
+    let values = Vec::from_iter(values.iter().map(|value| sql_string(value.as_ref())));
     (!values.is_empty()).then(|| format!("{column} IN ({})", values.join(", ")))
-}
-
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
 }
 
 #[cfg(test)]

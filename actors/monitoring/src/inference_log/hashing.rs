@@ -96,7 +96,7 @@ impl Hasher {
         let secret = keys.secret.map(|key| {
             let key = keyed(&key);
             let mark = key.clone().chain_update(b"the mark of this key").finalize().into_bytes();
-            (format!("k{:02x}{:02x}{:02x}.", mark[0], mark[1], mark[2]), key)
+            (format!("k{}.", hex::encode(&mark[..3])), key)
         });
         Self { public: keyed(&keys.public), secret }
     }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use starling_proto::peer::node_report::bad_data::{Kind, Problem};
-use starling_serving::with_commas;
 use starling_statistics::input_health::LEARNED_AFTER_S;
+use starling_strings::with_commas;
 
 use super::{ClusterView, ObjectRef, Reading, Unit};
 

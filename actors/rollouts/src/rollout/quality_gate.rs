@@ -1,7 +1,6 @@
 //! Turns a comparison of two versions into the verdict of a quality gate, and a stored verdict into a test result.
 //! An obstacle is anything other than too few labels that prevents a verdict.
 
-use starling_connectors::contacts::message::shortened;
 use starling_domain::rollouts::quality::{QualityOutcome, QualityVerdict, VerdictReason};
 use starling_domain::rollouts::spec::{Gate, GateTest, Micro};
 use starling_domain::{LogTime, Rollout};
@@ -13,6 +12,7 @@ use starling_statistics::verdict::{
     TestResult, Verdict, evidence,
 };
 use starling_statistics::{Interval, UNITS_MIN};
+use starling_strings::shorten;
 
 use super::gates::{gate_requirements, gates_of, micro, number};
 
@@ -37,7 +37,11 @@ pub struct QualityProgress {
 
 impl QualityProgress {
     pub(super) fn blocked(labels: u64, obstacle: &str) -> Self {
-        Self { labels, obstacle: Some(shortened(obstacle, OBSTACLE_CHARACTERS_MAX)), ..Self::default() }
+        Self {
+            labels,
+            obstacle: Some(shorten(obstacle, OBSTACLE_CHARACTERS_MAX).into_owned()),
+            ..Self::default()
+        }
     }
 
     /// Sets `obstacle_since`. It keeps its value if the previous measurement, `before`, also found an obstacle.
@@ -116,8 +120,9 @@ pub(super) fn conclude(
             return Err(QualityProgress {
                 labels,
                 too_few_events: counts.events,
-                unknown: unknown
-                    .map(|reason| shortened(&format!("{version}: {reason}"), OBSTACLE_CHARACTERS_MAX)),
+                unknown: unknown.map(|reason| {
+                    shorten(&format!("{version}: {reason}"), OBSTACLE_CHARACTERS_MAX).into_owned()
+                }),
                 ..QualityProgress::default()
             });
         }

@@ -188,11 +188,7 @@ fn value_bytes(choice: &ParameterChoice) -> usize {
 }
 
 fn truncate_text(text: &str) -> &str {
-    let mut end = text.len().min(REQUEST_ID_BYTES_MAX);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
+    &text[..text.floor_char_boundary(REQUEST_ID_BYTES_MAX)]
 }
 
 /// Record of a routed request that has not ended yet.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_domain::models::TensorSpec;
+use starling_strings::with_commas;
 use starling_tensors::elements;
 use starling_trees::plan::{Container, PlanFile};
 use starling_trees::{TreeError, unsupported};
@@ -109,7 +110,7 @@ pub(super) fn read(file: Bytes) -> Result<TreeModel, TreeError> {
     let sample = Arc::new(request(shapes.zip(sample).collect()));
     let note = bounded(format!(
         "native engine (equal to {library} on {} test rows){trained}",
-        with_commas(check.test_rows)
+        with_commas(check.test_rows.into())
     ));
     let untested = plan.own_code.as_ref().and_then(|code| code.branches.get(check.untested_branch?));
     notes.details.extend(untested.map(|(_, location)| {
@@ -152,10 +153,6 @@ fn take_bytes(file: &Bytes, data: &mut &[u8], bytes: usize) -> Result<Bytes, Tre
 
 fn invalid(reason: &str) -> TreeError {
     TreeError::Invalid(bounded(reason.to_owned()))
-}
-
-fn with_commas(number: u16) -> String {
-    if number < 1_000 { number.to_string() } else { format!("{},{:03}", number / 1_000, number % 1_000) }
 }
 
 #[cfg(test)]

@@ -72,7 +72,7 @@ impl<'a> PlanCache<'a> {
         let settings =
             serde_json::json!([env!("CARGO_PKG_VERSION"), *BUILD, registered, self.lowest_level.get()]);
         let key = Sha256::new().chain_update(self.fingerprint).chain_update(settings.to_string()).finalize();
-        self.folder.join(key.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat())
+        self.folder.join(hex::encode(key))
     }
 }
 

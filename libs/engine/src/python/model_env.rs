@@ -25,7 +25,7 @@ impl ModelEnv {
     /// Identifies the document, and depends on no secret's value.
     pub fn hash(&self) -> String {
         let digest = Sha256::digest(serde_json::to_vec(self).unwrap_or_default());
-        digest[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&digest[..8])
     }
 
     /// Returns the variables with their current values. Blocking.

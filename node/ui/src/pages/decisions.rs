@@ -12,6 +12,7 @@ use starling_proto::admin::{
     AnswerFactors, DecisionRecord, ExplainPredictionsRequest, ExplainPredictionsResponse, ExplainRequest,
     ExplainedPrediction, Explanation, ListDecisionsRequest,
 };
+use starling_strings::shorten;
 use tonic::Status;
 
 use super::query;
@@ -304,11 +305,10 @@ fn logged_value(value: &Value) -> Markup {
         };
     }
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    match text.char_indices().nth(CHARACTERS_MAX) {
-        Some((end, _)) => {
-            html! { (&text[..end]) "… " span.soft { "(" (count(text.chars().count() as u64)) " characters)" } }
-        }
-        None => html! { (text) },
+    let short = shorten(&text, CHARACTERS_MAX);
+    html! {
+        (short)
+        @if short != text { " " span.soft { "(" (count(text.chars().count() as u64)) " characters)" } }
     }
 }
 

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 use starling_api::deliveries::event_text;
 use starling_proto::admin::{EventRecord, EventsRequest};
+use starling_strings::shorten;
 use tonic::Status;
 
 use crate::admin_client::AdminApi;
@@ -94,7 +95,7 @@ fn show(events: &Events, view: &PageContext) -> Markup {
 fn row(record: &EventRecord, view: &PageContext) -> Markup {
     let EventRecord { log_index, wall_time_us, principal, kind, json, words, about, .. } = record;
     let at = Timestamp::from_microsecond(*wall_time_us as i64).unwrap_or_default();
-    let truncated_json = json.char_indices().nth(CHARACTERS_MAX).map(|(end, _)| &json[..end]);
+    let short_json = shorten(json, CHARACTERS_MAX);
     html! {
         tr id=(format!("event-{log_index}-{kind}-{}", about.concat())) {
             th scope="row" { (view.exact_time(at)) }
@@ -108,8 +109,8 @@ fn row(record: &EventRecord, view: &PageContext) -> Markup {
                 details {
                     summary.small.soft { (kind) ", log index " (log_index) }
                     pre {
-                        (truncated_json.unwrap_or(json))
-                        @if truncated_json.is_some() { "… (“starling events -o json” shows all)" }
+                        (short_json)
+                        @if short_json != *json { " (“starling events -o json” shows all)" }
                     }
                 }
             }

@@ -9,6 +9,7 @@ use jiff::civil::DateTime;
 use maud::{Markup, html};
 use starling_proto::admin::{LogsRequest, LogsResponse, Model, Version};
 use starling_server::telemetry::{displayed_text, level_of};
+use starling_strings::shorten;
 use tonic::Status;
 
 use crate::admin_client::AdminApi;
@@ -76,11 +77,7 @@ impl From<Vec<LogsResponse>> for LogData {
 /// Returns the level of a line, and its text for display.
 fn read(line: &str) -> (&'static str, String) {
     let level = level_of(line).map_or("", |(level, _)| level.as_str());
-    let text = displayed_text(line);
-    match text.char_indices().nth(CHARACTERS_MAX) {
-        Some((end, _)) => (level, format!("{}…", &text[..end])),
-        None => (level, text),
-    }
+    (level, shorten(&displayed_text(line), CHARACTERS_MAX).into_owned())
 }
 
 /// Parses the query parameter `name` as a time. A time without an offset, as forms send it, is in the page's zone.
@@ -378,7 +375,7 @@ mod tests {
                 ("INFO", "starling: up"),
             ),
             ("the port is taken", ("", "the port is taken")),
-            (&cut, ("", &format!("{}…", &cut[1..]))),
+            (&cut, ("", &format!("{}…", &cut[2..]))),
         ] {
             let (level, text) = read(line);
             assert_eq!((level, text.as_str()), expected);

@@ -20,6 +20,7 @@ use serde_json::Value;
 use starling_domain::decision::Decision;
 use starling_proto::admin::query_response::{Column, Part};
 use starling_proto::admin::{AnswerFormat, QueryRequest, QueryResponse};
+use starling_strings::shorten;
 use tables::QueryTables;
 use tonic::Status;
 
@@ -173,10 +174,7 @@ fn cell(column: &Column, value: &Value, view: &PageContext) -> Markup {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     };
-    match text.char_indices().nth(CHARACTERS_MAX) {
-        Some((end, _)) => html! { (&text[..end]) "…" },
-        None => html! { (text) },
-    }
+    html! { (shorten(&text, CHARACTERS_MAX)) }
 }
 
 pub(crate) async fn page(page_request: PageRequest, headers: HeaderMap) -> Page {

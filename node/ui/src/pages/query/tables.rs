@@ -6,6 +6,7 @@ use maud::{Markup, html};
 use starling_monitoring::inference_log::names::BUILT_IN_TABLES;
 use starling_proto::admin::{ListRequest, Model, RequestSchemaRequest, Tensor};
 use starling_serving::request_schema::RequestSchema;
+use starling_strings::sql_identifier;
 use tonic::Status;
 
 use crate::admin_client::AdminApi;
@@ -199,7 +200,7 @@ fn for_model(model: &Model, schema: &RequestSchema) -> QueryTable {
 fn quoted(name: &str) -> String {
     let is_plain = name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
         && !name.starts_with(|letter: char| letter.is_ascii_digit());
-    if is_plain { name.to_owned() } else { format!("\"{}\"", name.replace('"', "\"\"")) }
+    if is_plain { name.to_owned() } else { sql_identifier(name) }
 }
 
 pub(super) fn show(tables: &Result<QueryTables, Status>, view: &PageContext) -> Markup {
