@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use starling_domain::resources::{Detail, DetailUpdate};
 use starling_domain::{LogIndex, Resource};
+use strum::IntoStaticStr;
 
 pub use super::logged_attempts::LoggedAttempt;
 pub use super::plan::PlanRef;
@@ -181,8 +182,9 @@ fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "camelCase")]
+#[strum(serialize_all = "camelCase")]
 pub enum RunStage {
     /// No node has begun the run.
     #[default]
@@ -208,15 +210,7 @@ impl RunStage {
     }
 
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Waiting => "waiting",
-            Self::Planning => "planning",
-            Self::Scoring => "scoring",
-            Self::Committing => "committing",
-            Self::Done => "done",
-            Self::Failed => "failed",
-            Self::Cancelled => "cancelled",
-        }
+        self.into()
     }
 }
 
@@ -434,4 +428,17 @@ pub fn delete_detail(job: &Resource, about: &Arc<str>, detail: &Detail) -> Detai
     let about = Arc::clone(about);
     let text = Arc::clone(&detail.text);
     DetailUpdate { key: job.key.clone(), uid: job.uid, about, after: detail.index, text, is_last: true }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stages_keep_their_names() {
+        use RunStage::*;
+        let stages = [Waiting, Planning, Scoring, Committing, Done, Failed, Cancelled];
+        let names = "waiting planning scoring committing done failed cancelled";
+        assert_eq!(stages.map(RunStage::name).join(" "), names);
+    }
 }

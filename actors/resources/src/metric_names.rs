@@ -2,6 +2,7 @@
 
 use starling_proto::admin::QualityResponse;
 use starling_statistics::quality::{CustomMetric, Metric};
+use strum::VariantArray;
 
 /// The built-in metrics, and the custom ones of this response, each with its name.
 pub fn named_metrics(response: &QualityResponse) -> impl Iterator<Item = (&str, Metric)> {
@@ -13,7 +14,7 @@ pub fn named_metrics(response: &QualityResponse) -> impl Iterator<Item = (&str, 
         };
         (custom.name.as_str(), Metric::Custom(metric))
     });
-    Metric::ALL.into_iter().map(|metric| (metric.name(), metric)).chain(custom)
+    Metric::VARIANTS.iter().copied().map(|metric| (metric.name(), metric)).chain(custom)
 }
 
 pub fn find_metric(response: &QualityResponse, name: &str) -> Option<Metric> {

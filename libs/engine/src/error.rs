@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use starling_proto::peer::RawReply;
 use starling_reason::Reason;
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::golden::GoldenError;
 
@@ -189,7 +190,8 @@ impl InferError {
 }
 
 /// The limit that made an overloaded node refuse a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum Overload {
     /// The maximum number of requests already waits.
     QueueFull,
@@ -204,17 +206,19 @@ pub enum Overload {
 }
 
 impl Overload {
-    pub const ALL: [Self; 5] =
-        [Self::QueueFull, Self::QueueTime, Self::Deadline, Self::Displaced, Self::Memory];
-
     /// Name in metrics and in messages between peers.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::QueueFull => "queue_full",
-            Self::QueueTime => "queue_time",
-            Self::Deadline => "deadline",
-            Self::Displaced => "displaced",
-            Self::Memory => "memory",
-        }
+        self.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overloads_keep_their_names_and_order() {
+        let names = "queue_full queue_time deadline displaced memory";
+        assert_eq!(Vec::from_iter(Overload::VARIANTS.iter().map(|it| it.as_str())).join(" "), names);
     }
 }

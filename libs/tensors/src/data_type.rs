@@ -2,10 +2,13 @@
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
+use strum::{IntoStaticStr, VariantArray};
 
 /// Element types of the Open Inference Protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
+#[derive(IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "UPPERCASE")]
 pub enum DataType {
     Bool,
     Uint8,
@@ -24,46 +27,14 @@ pub enum DataType {
 }
 
 impl DataType {
-    pub const ALL: [Self; 14] = [
-        Self::Bool,
-        Self::Uint8,
-        Self::Uint16,
-        Self::Uint32,
-        Self::Uint64,
-        Self::Int8,
-        Self::Int16,
-        Self::Int32,
-        Self::Int64,
-        Self::Fp16,
-        Self::Bf16,
-        Self::Fp32,
-        Self::Fp64,
-        Self::Bytes,
-    ];
-
     /// Name in the Open Inference Protocol: `FP32`, `INT64`, `BYTES`, …
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Bool => "BOOL",
-            Self::Uint8 => "UINT8",
-            Self::Uint16 => "UINT16",
-            Self::Uint32 => "UINT32",
-            Self::Uint64 => "UINT64",
-            Self::Int8 => "INT8",
-            Self::Int16 => "INT16",
-            Self::Int32 => "INT32",
-            Self::Int64 => "INT64",
-            Self::Fp16 => "FP16",
-            Self::Bf16 => "BF16",
-            Self::Fp32 => "FP32",
-            Self::Fp64 => "FP64",
-            Self::Bytes => "BYTES",
-        }
+        self.into()
     }
 
     /// Finds a type by its name in the protocol.
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|data_type| data_type.name() == name)
+        Self::VARIANTS.iter().copied().find(|data_type| data_type.name() == name)
     }
 
     /// Bytes of one element in raw contents; `None` for BYTES, whose elements carry their own length.
@@ -88,5 +59,16 @@ impl DataType {
     #[inline]
     pub fn is_half(self) -> bool {
         matches!(self, Self::Fp16 | Self::Bf16)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn types_keep_their_names_and_order() {
+        let names = "BOOL UINT8 UINT16 UINT32 UINT64 INT8 INT16 INT32 INT64 FP16 BF16 FP32 FP64 BYTES";
+        assert_eq!(Vec::from_iter(DataType::VARIANTS.iter().map(|it| it.name())).join(" "), names);
     }
 }

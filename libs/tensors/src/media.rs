@@ -1,5 +1,7 @@
 //! Distinguishes text, images and other bytes by their content.
 
+use strum::IntoStaticStr;
+
 use crate::bytes_elements;
 use crate::missing::MISSING_TEXT;
 
@@ -14,7 +16,8 @@ pub enum MediaKind {
 }
 
 /// Raster formats only: SVG is a text.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum ImageFormat {
     Jpeg,
     Png,
@@ -36,13 +39,7 @@ impl ImageFormat {
     }
 
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Jpeg => "jpeg",
-            Self::Png => "png",
-            Self::Gif => "gif",
-            Self::WebP => "webp",
-            Self::Bmp => "bmp",
-        }
+        self.into()
     }
 }
 
@@ -71,5 +68,13 @@ mod tests {
         }
         assert_eq!(kind_of(b"BM6\x03\0\0\0\0\0\x006"), MediaKind::Image(ImageFormat::Bmp));
         assert_eq!(kind_of(b"%PDF-\xe2\xe3"), MediaKind::Other);
+    }
+
+    #[test]
+    fn formats_keep_their_names() {
+        use ImageFormat::*;
+        let formats = [Jpeg, Png, Gif, WebP, Bmp];
+        let names = "jpeg png gif webp bmp";
+        assert_eq!(formats.map(ImageFormat::name).join(" "), names);
     }
 }

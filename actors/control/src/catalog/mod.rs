@@ -84,6 +84,7 @@ mod tests {
     use starling_resources::Document;
     use starling_resources::document::API_VERSION;
     use starling_resources::signals::{Per, Signal};
+    use strum::VariantArray;
 
     use super::*;
 
@@ -103,7 +104,7 @@ mod tests {
 
     #[test]
     fn every_signal_about_a_resource_is_measured_by_the_kind_of_that_resource() {
-        for signal in Signal::ALL {
+        for &signal in Signal::VARIANTS {
             let per = signal.per()[0];
             if !matches!(
                 per,

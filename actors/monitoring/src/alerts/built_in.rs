@@ -11,6 +11,7 @@ use starling_domain::rollouts::RolloutPhase;
 use starling_proto::admin::Finding;
 use starling_resources::all_of;
 use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Per, Probe, Reading, Unit};
+use strum::VariantArray;
 
 use super::condition::{AlertCondition, When};
 use super::current::CurrentValues;
@@ -38,7 +39,8 @@ fn built_in_conditions() -> Vec<AlertCondition> {
     ];
     // Every fact is a problem while it is true. `nodeDown` is skipped because it is already first in the list.
     let is_fact = |signal: &Signal| signal.unit() == Unit::Fact && *signal != Signal::NodeDown;
-    let facts = Signal::ALL.into_iter().filter(is_fact).map(|signal| json!({ "signal": signal.name() }));
+    let facts =
+        Signal::VARIANTS.iter().copied().filter(is_fact).map(|signal| json!({ "signal": signal.name() }));
     let read = |when: Value| serde_json::from_value::<When>(when).ok()?.read().ok();
     explicit.into_iter().chain(facts).filter_map(read).collect()
 }
@@ -244,7 +246,7 @@ fn declared_findings(context: &mut EvaluationContext<'_>) -> Vec<Problem> {
 pub(super) fn signal_values(context: &mut EvaluationContext<'_>) -> Vec<(Signal, String, f64)> {
     let mut signal_values = Vec::new();
     // Usage has series of its own, which name their method and which only the model's tokens see.
-    for signal in Signal::ALL.into_iter().filter(|signal| !signal.is_usage()) {
+    for signal in Signal::VARIANTS.iter().copied().filter(|signal| !signal.is_usage()) {
         let default_subject_kind = signal.per()[0];
         let readings = context.readings(signal, default_subject_kind, signal.default_window());
         let known = readings

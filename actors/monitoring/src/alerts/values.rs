@@ -2,6 +2,7 @@
 
 use starling_proto::admin::SignalValue;
 use starling_resources::signals::{Per, Reading};
+use strum::VariantArray;
 
 use super::Signal;
 use super::readings::EvaluationContext;
@@ -12,7 +13,7 @@ use super::readings::EvaluationContext;
 pub fn values(context: &mut EvaluationContext<'_>, wanted: &str) -> Vec<SignalValue> {
     context.with_monitored = true;
     let mut values = Vec::new();
-    for signal in Signal::ALL {
+    for &signal in Signal::VARIANTS {
         // Quality metrics use only their first kind of subject, since the values per segment include those per version.
         let kinds = if signal.is_quality_metric() { &signal.per()[..1] } else { signal.per() };
         for per in kinds.iter().filter(|per| may_be_wanted(wanted, **per)) {

@@ -2,6 +2,7 @@
 
 use starling_domain::MetricName;
 use starling_domain::decision::Decision;
+use strum::{IntoStaticStr, VariantArray};
 
 /// Longest label or unit.
 pub const TEXT_BYTES_MAX: usize = 256;
@@ -37,7 +38,9 @@ pub enum RewardInput {
     Label(String),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+/// The journal stores a disposition by its position, so the variants keep their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum Disposition {
     /// The reward was credited and is on the home's disk.
     Recorded,
@@ -60,31 +63,9 @@ pub enum Disposition {
 }
 
 impl Disposition {
-    pub const ALL: [Self; 9] = [
-        Self::Recorded,
-        Self::Stored,
-        Self::Duplicate,
-        Self::Retracted,
-        Self::NotInExperiment,
-        Self::Late,
-        Self::OutOfRange,
-        Self::Unknown,
-        Self::Invalid,
-    ];
-
     /// Name in metrics, REST and the command line.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Recorded => "recorded",
-            Self::Stored => "stored",
-            Self::Duplicate => "duplicate",
-            Self::Retracted => "retracted",
-            Self::NotInExperiment => "not_in_experiment",
-            Self::Late => "late",
-            Self::OutOfRange => "out_of_range",
-            Self::Unknown => "unknown",
-            Self::Invalid => "invalid",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -115,5 +96,17 @@ impl Receipt {
 
     pub fn with_reason(verdict: Disposition, reason: impl Into<String>) -> Self {
         Self { verdict, reason: reason.into(), counted: false }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dispositions_keep_their_names_and_order() {
+        let names = "recorded stored duplicate retracted not_in_experiment late out_of_range unknown \
+                     invalid";
+        assert_eq!(Vec::from_iter(Disposition::VARIANTS.iter().map(|it| it.name())).join(" "), names);
     }
 }

@@ -2,6 +2,7 @@
 
 use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, Registry};
 use starling_serving::register_metrics::RegisterMetrics;
+use strum::VariantArray;
 
 use super::item::{Disposition, Receipt};
 
@@ -66,7 +67,7 @@ impl FeedbackMetrics {
             )?,
         };
 
-        for verdict in Disposition::ALL {
+        for &verdict in Disposition::VARIANTS {
             metrics.results.with_label_values(&[verdict.name()]);
         }
 
@@ -78,14 +79,16 @@ impl FeedbackMetrics {
     }
 
     pub(super) fn count_receipts<'a>(&self, receipts: impl IntoIterator<Item = &'a Receipt>) {
-        let mut counts = [0_u64; Disposition::ALL.len()];
+        let mut counts = [0_u64; Disposition::VARIANTS.len()];
         for receipt in receipts {
-            let index = Disposition::ALL.iter().position(|verdict| *verdict == receipt.verdict);
+            let index = Disposition::VARIANTS.iter().position(|verdict| *verdict == receipt.verdict);
             if let Some(count) = index.and_then(|index| counts.get_mut(index)) {
                 *count += 1;
             }
         }
-        for (verdict, count) in Disposition::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
+        for (verdict, count) in
+            Disposition::VARIANTS.iter().copied().zip(counts).filter(|(_, count)| *count > 0)
+        {
             self.count(verdict, count);
         }
     }

@@ -12,6 +12,7 @@ use starling_domain::bucket::Bucket;
 use starling_domain::decision::{Decision, DecisionNumber, VersionAssignment};
 use starling_domain::rollouts::credits::{CountedUntil, Credits};
 use starling_domain::{Epoch, LogIndex, LogTime, MetricName, NodeId, Ordinal};
+use strum::VariantArray;
 
 use super::credit_records::{FollowedCredits, StoredAccount, StoredCredits, Takeover};
 use super::credited::CreditedDecisions;
@@ -112,7 +113,7 @@ pub(super) struct StoredFeedback {
     pub(super) observed_unix_micros: Option<u64>,
     #[prost(uint64, tag = "15")]
     pub(super) taken_unix_micros: u64,
-    /// Index in [`Disposition::ALL`], plus 1.
+    /// Index in `Disposition::VARIANTS`, plus 1.
     #[prost(uint32, tag = "16")]
     pub(super) verdict: u32,
     #[prost(message, optional, tag = "17")]
@@ -270,7 +271,7 @@ pub(super) struct StoredBoot {
 impl StoredFeedback {
     pub(super) fn new(feedback: &Feedback, verdict: Disposition, taken_unix_micros: u64) -> Self {
         let Feedback { decision, metric, reward_input, unit, retract, observed_unix_micros, item } = feedback;
-        let index = Disposition::ALL.iter().position(|other| *other == verdict);
+        let index = Disposition::VARIANTS.iter().position(|other| *other == verdict);
         Self {
             node: decision.node.get(),
             boot: decision.boot,

@@ -102,6 +102,8 @@ fn bounded_text(what: &str, text: String) -> Result<String, Receipt> {
 
 #[cfg(test)]
 mod tests {
+    use strum::VariantArray;
+
     use super::super::testing::{decision, feedback};
     use super::*;
 
@@ -123,7 +125,7 @@ mod tests {
         }
         let retraction = Feedback { reward_input: RewardInput::Nothing, retract: true, ..feedback(3) };
         assert_eq!(from_wire(to_wire(retraction.clone())), Ok(retraction));
-        for verdict in Disposition::ALL {
+        for &verdict in Disposition::VARIANTS {
             let receipt = Receipt { counted: true, ..Receipt::with_reason(verdict, "why") };
             assert_eq!(receipt_from_wire(receipt_to_wire(receipt.clone())), Some(receipt));
         }

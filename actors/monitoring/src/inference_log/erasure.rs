@@ -14,6 +14,7 @@ use starling_domain::{ModelName, NodeId};
 use starling_raft::atomic_file;
 use starling_serving::erasure::{ErasedRow, Erasure};
 use starling_serving::request_schema::upstream::LINE_MAX;
+use strum::VariantArray;
 use uuid::Uuid;
 
 use super::copies::copy_space::Spare;
@@ -158,7 +159,7 @@ impl InferenceLog {
         }
 
         // The number of erased items for each kind of store, such as predictions or caches.
-        let mut counts = ErasedCounts::from(Store::ALL.map(|store| (store, 0)));
+        let mut counts = ErasedCounts::from_iter(Store::VARIANTS.iter().map(|store| (*store, 0)));
         let everyone: Vec<NodeId> = members.iter().chain(problems.keys()).copied().collect();
 
         // Dependent data, such as labels, is erased first, because it can only be found through the predictions.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use starling_serving::erasure::{ErasedRow, Erasure};
 use starling_serving::request::recent_data::EraseFilter;
+use strum::VariantArray;
 
 use super::erased_rows::{self, MICROS, any_of, is_one_of};
 use super::node_log::{InferenceLogError, InferenceLogInner};
@@ -13,7 +14,7 @@ use super::worker_protocol::{ExpiredRows, REWARDS, SHADOWS, labels_table};
 
 /// The stores that an erasure covers, in the order of erasure. The predictions come last, because they are
 /// needed to find the data that belongs to the matching rows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, VariantArray)]
 #[serde(rename_all = "camelCase")]
 pub enum Store {
     /// Recent decisions, including the lists that they have returned.
@@ -38,19 +39,6 @@ pub type ErasedCounts = BTreeMap<Store, u64>;
 pub(super) type Cutoffs = BTreeMap<String, Option<i64>>;
 
 impl Store {
-    pub const ALL: [Self; 10] = [
-        Self::RecentDecisions,
-        Self::ShadowExamples,
-        Self::RequestErrors,
-        Self::Caches,
-        Self::FeedbackJournal,
-        Self::Feedback,
-        Self::Labels,
-        Self::Shadows,
-        Self::Backgrounds,
-        Self::Predictions,
-    ];
-
     pub fn name(self) -> &'static str {
         match self {
             Self::RecentDecisions => "recent predictions",
@@ -86,7 +74,7 @@ impl InferenceLogInner {
         counts: &mut ErasedCounts,
     ) -> Result<(), InferenceLogError> {
         let mut outcome = Ok(());
-        for store in Store::ALL {
+        for &store in Store::VARIANTS {
             match Box::pin(self.erase_from(store, &mut erasure, origin)).await {
                 Ok(erased) => *counts.entry(store).or_default() += erased,
                 Err(error) => outcome = outcome.and(Err(error)),
@@ -166,7 +154,7 @@ impl InferenceLogInner {
         };
         let inference = &self.inference;
         let mut tables = Vec::new();
-        for store in Store::ALL {
+        for &store in Store::VARIANTS {
             match store {
                 Store::RecentDecisions => expire_in_memory(&|model, old| {
                     inference.remove_served_lists(model, old);
@@ -240,5 +228,12 @@ mod tests {
                 .all(|part| part.contains("AND model IN"))
         );
         assert_eq!(expired_in_shared_table(&Cutoffs::from([("b".to_owned(), None)])), None);
+    }
+
+    #[test]
+    fn stores_keep_their_order_of_erasure() {
+        let names = "RecentDecisions ShadowExamples RequestErrors Caches FeedbackJournal Feedback Labels \
+                     Shadows Backgrounds Predictions";
+        assert_eq!(Vec::from_iter(Store::VARIANTS.iter().map(|store| format!("{store:?}"))).join(" "), names);
     }
 }

@@ -5,6 +5,7 @@ use serde::Deserialize;
 use starling_domain::rollouts::CustomMetricName;
 use starling_resources::FieldError;
 use starling_statistics::quality::{CustomQuery, Metric};
+use strum::VariantArray;
 
 use super::{Quality, invalid};
 
@@ -40,7 +41,7 @@ impl Quality {
         for name in self.custom_metrics.keys() {
             let field = format!("customMetrics.{}", name.escape_debug());
             name.parse::<CustomMetricName>().map_err(|error| invalid(&field, error.to_string()))?;
-            if Metric::ALL.iter().any(|metric| metric.name().eq_ignore_ascii_case(name)) {
+            if Metric::VARIANTS.iter().any(|metric| metric.name().eq_ignore_ascii_case(name)) {
                 return Err(invalid(&field, "is the name of a built-in metric; choose another"));
             }
         }

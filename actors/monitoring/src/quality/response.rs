@@ -286,6 +286,7 @@ fn sign(difference: &QualityMetric) -> Ordering {
 #[cfg(test)]
 mod tests {
     use starling_statistics::quality::{ComparedVersion, Estimate};
+    use strum::VariantArray;
 
     use super::*;
 
@@ -293,9 +294,10 @@ mod tests {
 
     #[test]
     fn alerts_and_gates_know_the_metrics_by_the_same_names() {
-        let is_signal =
-            |name: &str| starling_resources::signals::Signal::ALL.iter().any(|signal| signal.name() == name);
-        assert_eq!(Metric::ALL.into_iter().find(|metric| !is_signal(metric.name())), None);
+        let is_signal = |name: &str| {
+            starling_resources::signals::Signal::VARIANTS.iter().any(|signal| signal.name() == name)
+        };
+        assert_eq!(Metric::VARIANTS.iter().copied().find(|metric| !is_signal(metric.name())), None);
         for (number, (name, _)) in (0..).zip(starling_domain::rollouts::quality::GateMetric::ALL) {
             assert!(Metric::named(name).and_then(Metric::is_better_if_larger).is_some(), "{name}");
             let on_wire = starling_proto::admin::GateMetric::try_from(number).unwrap();

@@ -12,6 +12,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_proto::peer::node_report::Machine;
+use strum::{IntoStaticStr, VariantArray};
 
 pub use self::monitored::name_of;
 pub use self::monitored::{ClusterView, Monitored, Probe, Reading};
@@ -26,21 +27,28 @@ const GIB: f64 = 1_024.0 * MIB;
 pub const QUALITY_WINDOW: Duration = Duration::from_hours(7 * 24);
 
 /// A metric that alerts can watch: a number, or a condition that is true or false.
+// Signals are shown in the order of the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[derive(IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "camelCase")]
 pub enum Signal {
-    /// How busy the processors of a node were in the last minute.
-    Cpu,
-    /// The share of a node's memory that is in use.
-    Memory,
+    /// A node is unhealthy: it is unreachable, does not keep up with the log, or its disk is too slow.
+    NodeDown,
     /// The share of a node's disk that is free.
     DiskFree,
+    /// The share of a node's memory that is in use.
+    Memory,
+    /// How busy the processors of a node were in the last minute.
+    Cpu,
     /// The share of a node's limit of open files and connections that is in use.
     OpenFiles,
     /// How busy the busiest GPU of a node is.
     GpuUtilization,
     /// The share of the fullest GPU's memory that is in use.
     GpuMemory,
+    /// How far a node's clock is from those of the others.
+    ClockSkew,
     /// Predictions of the last five minutes that are missing from the inference log.
     Unrecorded,
     /// A caller's requests are refused, get NaN or become dead letters, or the values of an input have suddenly changed.
@@ -92,10 +100,6 @@ pub enum Signal {
     NonFiniteRatio,
     /// The quality of a model cannot be measured, for example because its label table is unreachable.
     QualityFailing,
-    /// How far a node's clock is from those of the others.
-    ClockSkew,
-    /// Requests per second.
-    RequestRate,
     /// The share of requests that a model failed. Mistakes of callers do not count.
     ErrorRatio,
     /// The share of requests that were rejected (load shedding) or timed out.
@@ -103,6 +107,8 @@ pub enum Signal {
     TurnedAwayRatio,
     /// The share of requests that a Python model's own code declined with 400 or 422.
     DeclinedRatio,
+    /// Requests per second.
+    RequestRate,
     /// The median latency.
     LatencyP50,
     /// The 99th percentile of the latency.
@@ -115,8 +121,6 @@ pub enum Signal {
     VersionMemory,
     /// The number of nodes that the cluster needs for its load.
     NodesWanted,
-    /// A node is unhealthy: it is unreachable, does not keep up with the log, or its disk is too slow.
-    NodeDown,
     /// A version is not loaded on nodes that should serve it, and the reason is known.
     VersionNotServed,
     /// A rollout is held or paused, waits for approval, or has a winner that a user must promote.
@@ -125,8 +129,6 @@ pub enum Signal {
     ContactFailing,
     /// The last run of a job has failed.
     JobFailed,
-    /// The last run of an automation has failed, its source cannot be polled, or its template or alert is missing.
-    AutomationFailing,
     /// A run of a job is overdue.
     JobLate,
     /// The newest run for a date of a job has failed, or Starling has cancelled it.
@@ -135,6 +137,14 @@ pub enum Signal {
     StreamLag,
     /// A stream is blocked, or many of its messages become dead letters.
     StreamErrors,
+    /// The last run of an automation has failed, its source cannot be polled, or its template or alert is missing.
+    AutomationFailing,
+    /// A node cannot reach the store of a lookup, or at least 1% of its round trips failed in the last minute.
+    LookupFailing,
+    /// The share of ids for which the store of a lookup had nothing, in the last minute.
+    LookupMissRatio,
+    /// The 99th percentile of the round trips to the store of a lookup, in the last minute.
+    LookupLatencyP99,
     /// The time until a node's user-provided certificate expires.
     CertificateTimeLeft,
     /// The certificate of a node expires soon, has expired, or cannot be replaced by the new one.
@@ -143,12 +153,6 @@ pub enum Signal {
     TokenTimeLeft,
     /// A token expires soon, or has expired recently.
     TokenExpiring,
-    /// A node cannot reach the store of a lookup, or at least 1% of its round trips failed in the last minute.
-    LookupFailing,
-    /// The share of ids for which the store of a lookup had nothing, in the last minute.
-    LookupMissRatio,
-    /// The 99th percentile of the round trips to the store of a lookup, in the last minute.
-    LookupLatencyP99,
 }
 
 /// The unit in which amounts of a signal are written.
@@ -173,6 +177,8 @@ pub enum Unit {
 /// The kinds of subject for which a signal is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[derive(IntoStaticStr)]
+#[strum(serialize_all = "camelCase")]
 pub enum Per {
     /// The whole cluster.
     Cluster,
@@ -203,150 +209,14 @@ pub enum Per {
 impl Per {
     /// The kind of a subject, such as `model` in `model digits`.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Cluster => "cluster",
-            Self::Node => "node",
-            Self::Model => "model",
-            Self::Version => "version",
-            Self::Segment => "segment",
-            Self::Caller => "caller",
-            Self::Rollout => "rollout",
-            Self::Contact => "contact",
-            Self::Job => "job",
-            Self::Token => "token",
-            Self::Automation => "automation",
-            Self::Lookup => "lookup",
-        }
+        self.into()
     }
 }
 
 impl Signal {
-    /// All signals, in the order in which they are shown.
-    pub const ALL: [Self; 59] = [
-        Self::NodeDown,
-        Self::DiskFree,
-        Self::Memory,
-        Self::Cpu,
-        Self::OpenFiles,
-        Self::GpuUtilization,
-        Self::GpuMemory,
-        Self::ClockSkew,
-        Self::Unrecorded,
-        Self::BadData,
-        Self::Drift,
-        Self::PredictionDrift,
-        Self::Auc,
-        Self::AveragePrecision,
-        Self::Accuracy,
-        Self::Precision,
-        Self::Recall,
-        Self::F1,
-        Self::LogLoss,
-        Self::Brier,
-        Self::Calibration,
-        Self::Mae,
-        Self::Rmse,
-        Self::Mape,
-        Self::R2,
-        Self::Bias,
-        Self::Ndcg,
-        Self::Mrr,
-        Self::HitRate,
-        Self::CustomMetric,
-        Self::LabelCoverage,
-        Self::NonFiniteRatio,
-        Self::QualityFailing,
-        Self::ErrorRatio,
-        Self::TurnedAwayRatio,
-        Self::DeclinedRatio,
-        Self::RequestRate,
-        Self::LatencyP50,
-        Self::LatencyP99,
-        Self::QueueTime,
-        Self::VersionCpu,
-        Self::VersionMemory,
-        Self::NodesWanted,
-        Self::VersionNotServed,
-        Self::RolloutHeld,
-        Self::ContactFailing,
-        Self::JobFailed,
-        Self::JobLate,
-        Self::JobDatesMissing,
-        Self::StreamLag,
-        Self::StreamErrors,
-        Self::AutomationFailing,
-        Self::LookupFailing,
-        Self::LookupMissRatio,
-        Self::LookupLatencyP99,
-        Self::CertificateTimeLeft,
-        Self::CertificateFailing,
-        Self::TokenTimeLeft,
-        Self::TokenExpiring,
-    ];
-
     /// Name in manifests and in `/metrics`.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Cpu => "cpu",
-            Self::Memory => "memory",
-            Self::DiskFree => "diskFree",
-            Self::OpenFiles => "openFiles",
-            Self::GpuUtilization => "gpuUtilization",
-            Self::GpuMemory => "gpuMemory",
-            Self::ClockSkew => "clockSkew",
-            Self::Unrecorded => "unrecorded",
-            Self::BadData => "badData",
-            Self::Drift => "drift",
-            Self::PredictionDrift => "predictionDrift",
-            Self::Auc => "auc",
-            Self::AveragePrecision => "averagePrecision",
-            Self::Accuracy => "accuracy",
-            Self::Precision => "precision",
-            Self::Recall => "recall",
-            Self::F1 => "f1",
-            Self::LogLoss => "logLoss",
-            Self::Brier => "brier",
-            Self::Calibration => "calibration",
-            Self::Mae => "mae",
-            Self::Rmse => "rmse",
-            Self::Mape => "mape",
-            Self::R2 => "r2",
-            Self::Ndcg => "ndcg",
-            Self::Mrr => "mrr",
-            Self::HitRate => "hitRate",
-            Self::Bias => "bias",
-            Self::CustomMetric => "customMetric",
-            Self::LabelCoverage => "labelCoverage",
-            Self::NonFiniteRatio => "nonFiniteRatio",
-            Self::QualityFailing => "qualityFailing",
-            Self::RequestRate => "requestRate",
-            Self::ErrorRatio => "errorRatio",
-            Self::TurnedAwayRatio => "turnedAwayRatio",
-            Self::DeclinedRatio => "declinedRatio",
-            Self::LatencyP50 => "latencyP50",
-            Self::LatencyP99 => "latencyP99",
-            Self::QueueTime => "queueTime",
-            Self::VersionCpu => "versionCpu",
-            Self::VersionMemory => "versionMemory",
-            Self::NodesWanted => "nodesWanted",
-            Self::NodeDown => "nodeDown",
-            Self::VersionNotServed => "versionNotServed",
-            Self::RolloutHeld => "rolloutHeld",
-            Self::ContactFailing => "contactFailing",
-            Self::JobFailed => "jobFailed",
-            Self::JobLate => "jobLate",
-            Self::JobDatesMissing => "jobDatesMissing",
-            Self::AutomationFailing => "automationFailing",
-            Self::StreamLag => "streamLag",
-            Self::StreamErrors => "streamErrors",
-            Self::CertificateTimeLeft => "certificateTimeLeft",
-            Self::CertificateFailing => "certificateFailing",
-            Self::TokenTimeLeft => "tokenTimeLeft",
-            Self::TokenExpiring => "tokenExpiring",
-            Self::LookupFailing => "lookupFailing",
-            Self::LookupMissRatio => "lookupMissRatio",
-            Self::LookupLatencyP99 => "lookupLatencyP99",
-        }
+        self.into()
     }
 
     pub fn unit(self) -> Unit {
@@ -600,7 +470,7 @@ mod tests {
 
     #[test]
     fn a_signal_has_one_name_wherever_it_stands() {
-        for signal in Signal::ALL {
+        for &signal in Signal::VARIANTS {
             assert_eq!(serde_json::to_value(signal).unwrap(), signal.name());
             assert_eq!(serde_json::from_value::<Signal>(signal.name().into()).unwrap(), signal);
         }
@@ -648,5 +518,28 @@ mod tests {
         ] {
             assert_eq!(unit.read(text).unwrap_err(), refusal);
         }
+    }
+
+    #[test]
+    fn signals_keep_their_names_and_order() {
+        let names = "nodeDown diskFree memory cpu openFiles gpuUtilization gpuMemory clockSkew unrecorded \
+                     badData drift predictionDrift auc averagePrecision accuracy precision recall f1 \
+                     logLoss brier calibration mae rmse mape r2 bias ndcg mrr hitRate customMetric \
+                     labelCoverage nonFiniteRatio qualityFailing errorRatio turnedAwayRatio declinedRatio \
+                     requestRate latencyP50 latencyP99 queueTime versionCpu versionMemory nodesWanted \
+                     versionNotServed rolloutHeld contactFailing jobFailed jobLate jobDatesMissing \
+                     streamLag streamErrors automationFailing lookupFailing lookupMissRatio \
+                     lookupLatencyP99 certificateTimeLeft certificateFailing tokenTimeLeft tokenExpiring";
+        assert_eq!(Vec::from_iter(Signal::VARIANTS.iter().map(|it| it.name())).join(" "), names);
+    }
+
+    #[test]
+    fn kinds_of_subject_keep_their_names() {
+        use Per::*;
+        let kinds = [
+            Cluster, Node, Model, Version, Segment, Caller, Rollout, Contact, Job, Token, Automation, Lookup,
+        ];
+        let names = "cluster node model version segment caller rollout contact job token automation lookup";
+        assert_eq!(kinds.map(Per::name).join(" "), names);
     }
 }

@@ -14,6 +14,7 @@ use starling_domain::{Epoch, ModelName, NodeId, Ordinal, PartsPerMillion, Rollou
 use starling_serving::routing::routed_rules::RoutedRule;
 use starling_serving::routing::routing_table::{RoutedModel, RoutedVersion, RoutingTable};
 use starling_serving::routing::rule_matching::Attributes;
+use strum::IntoStaticStr;
 
 /// The result of a decision, and the steps that led to it.
 #[derive(Debug, Clone, PartialEq)]
@@ -38,7 +39,8 @@ pub struct ChosenVersion {
     pub arm: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, IntoStaticStr)]
+#[strum(serialize_all = "camelCase")]
 pub enum RoutingStep {
     /// The node made the decision.
     Made {

@@ -10,17 +10,7 @@ use super::explain::RoutingStep;
 impl RoutingStep {
     /// Name of the step for programs.
     pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Made { .. } => "made",
-            Self::Route { .. } => "route",
-            Self::Pinned => "pinned",
-            Self::RuleNotMet { .. } => "ruleNotMet",
-            Self::RuleLeftOut { .. } => "ruleLeftOut",
-            Self::RuleTaken { .. } => "ruleTaken",
-            Self::NoRule { .. } => "noRule",
-            Self::Enrolment { .. } => "enrolment",
-            Self::Arm { .. } => "arm",
-        }
+        self.into()
     }
 
     /// Returns the bucket that was drawn, with the range it was compared with: the first bucket and one past

@@ -7,6 +7,7 @@ use starling_engine::error::{DeclinedStatus, Overload, RunFault, bounded};
 use starling_proto::peer::ForwardRefusal;
 use starling_reason::Reason;
 use starling_timing::as_millis as millis;
+use strum::VariantArray;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
@@ -135,7 +136,8 @@ pub fn from_refusal(refusal: ForwardRefusal) -> InferError {
 
 /// A newer peer may send reasons that this node does not know. They count as a full queue.
 fn overload(overload_name: &str) -> Overload {
-    Overload::ALL.into_iter().find(|reason| reason.as_str() == overload_name).unwrap_or(Overload::QueueFull)
+    let known = Overload::VARIANTS.iter().find(|reason| reason.as_str() == overload_name);
+    known.copied().unwrap_or(Overload::QueueFull)
 }
 
 fn number(status: &Status, key: &str) -> u64 {

@@ -7,6 +7,7 @@ use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, I
 use starling_engine::InferError;
 use starling_engine::error::Overload;
 use starling_engine::version_key::VersionKey;
+use strum::VariantArray;
 
 use crate::register_metrics::RegisterMetrics;
 
@@ -51,7 +52,7 @@ pub(crate) struct RequestSeries {
     pub queue_seconds: Histogram,
     pub compute_seconds: Histogram,
     pub batch_rows: Histogram,
-    /// In the order of `Overload::ALL`.
+    /// In the order of `Overload::VARIANTS`.
     refusals: Vec<IntCounter>,
     too_late: IntCounter,
 }
@@ -76,7 +77,7 @@ impl VersionMetrics {
         let Some(series) = self.for_requests() else { return };
         match error {
             InferError::Overloaded { reason, .. } => {
-                let index = Overload::ALL.iter().position(|other| other == reason);
+                let index = Overload::VARIANTS.iter().position(|other| other == reason);
                 if let Some(counter) = index.and_then(|index| series.refusals.get(index)) {
                     counter.inc();
                 }
@@ -163,7 +164,7 @@ impl InferenceMetrics {
             queue_seconds: self.queue_seconds.with_label_values(&labels),
             compute_seconds: self.compute_seconds.with_label_values(&labels),
             batch_rows: self.batch_rows.with_label_values(&labels),
-            refusals: Overload::ALL.iter().map(|reason| refusals(reason.as_str())).collect(),
+            refusals: Overload::VARIANTS.iter().map(|reason| refusals(reason.as_str())).collect(),
             too_late: refusals(TOO_LATE),
         }
     }
@@ -186,7 +187,7 @@ impl InferenceMetrics {
         for input in pairs.filter(|label| label.name() == "input") {
             let _ = self.unknown_categories.remove_label_values(&[labels[0], labels[1], input.value()]);
         }
-        for reason in Overload::ALL.iter().map(|reason| reason.as_str()).chain([TOO_LATE]) {
+        for reason in Overload::VARIANTS.iter().map(|reason| reason.as_str()).chain([TOO_LATE]) {
             let _ = self.refusals.remove_label_values(&[key.model.as_str(), version.as_str(), reason]);
         }
     }

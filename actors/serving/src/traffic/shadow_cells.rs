@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_domain::Ordinal;
 use starling_proto::peer::node_report::{ShadowCell as WireCell, shadow_cell};
+use strum::{IntoStaticStr, VariantArray};
 
 use crate::routing::routing_table::VersionId;
 use crate::traffic::copy_details::CopyDetails;
@@ -23,7 +24,8 @@ pub const FURTHER_OUTPUTS: &str = "";
 const NAME_BYTES_MAX: usize = 256;
 
 /// Reason why a copy was not run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum DropReason {
     /// The queue for copies is full, or this shadow's part of it.
     QueueFull,
@@ -45,31 +47,9 @@ pub enum DropReason {
 }
 
 impl DropReason {
-    pub const ALL: [Self; 9] = [
-        Self::QueueFull,
-        Self::QueueBytes,
-        Self::NodeBusy,
-        Self::VersionBusy,
-        Self::TooLate,
-        Self::NoInstance,
-        Self::PeersBusy,
-        Self::Stopped,
-        Self::InputMissing,
-    ];
-
     /// Name in metrics and reports.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::QueueFull => "queue_full",
-            Self::QueueBytes => "queue_bytes",
-            Self::NodeBusy => "node_busy",
-            Self::VersionBusy => "version_busy",
-            Self::TooLate => "too_late",
-            Self::NoInstance => "no_instance",
-            Self::PeersBusy => "peers_busy",
-            Self::Stopped => "stopped",
-            Self::InputMissing => "input_missing",
-        }
+        self.into()
     }
 }
 
@@ -203,7 +183,7 @@ impl ShadowCell {
             ..Self::default()
         };
         for dropped in &wire.dropped {
-            let known = DropReason::ALL.into_iter().find(|reason| reason.as_str() == dropped.reason);
+            let known = DropReason::VARIANTS.iter().copied().find(|reason| reason.as_str() == dropped.reason);
             if let Some(reason) = known {
                 cell.dropped.insert(reason, dropped.copies);
             }
@@ -406,7 +386,7 @@ mod tests {
                 for (fate, output, agrees) in fates {
                     match fate {
                         0 => cell.failed(),
-                        1 => cell.dropped(DropReason::ALL[output % DropReason::ALL.len()], 2),
+                        1 => cell.dropped(DropReason::VARIANTS[output % DropReason::VARIANTS.len()], 2),
                         _ => cell.compared(&[(format!("{}", output % 9).as_str(), *agrees)], MS, 2 * MS),
                     }
                 }
@@ -421,5 +401,12 @@ mod tests {
             prop_assert_eq!(&right_first, &left_first);
             prop_assert_eq!(left_first.copies, left_first.compared + left_first.errors + left_first.dropped_copies());
         }
+    }
+
+    #[test]
+    fn reasons_keep_their_names_and_order() {
+        let names = "queue_full queue_bytes node_busy version_busy too_late no_instance peers_busy stopped \
+                     input_missing";
+        assert_eq!(Vec::from_iter(DropReason::VARIANTS.iter().map(|it| it.as_str())).join(" "), names);
     }
 }

@@ -36,6 +36,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_domain::Signature;
 use starling_domain::models::OutputClasses;
+use strum::{IntoStaticStr, VariantArray};
 pub use table::Background;
 use table::InputRows;
 use target::default_output;
@@ -67,8 +68,9 @@ pub struct FactorOptions {
 }
 
 /// The sign of the factors that an explanation lists.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr, VariantArray)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum FactorSign {
     #[default]
     Both,
@@ -79,18 +81,12 @@ pub enum FactorSign {
 }
 
 impl FactorSign {
-    const ALL: [Self; 3] = [Self::Both, Self::Positive, Self::Negative];
-
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Both => "both",
-            Self::Positive => "positive",
-            Self::Negative => "negative",
-        }
+        self.into()
     }
 
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|direction| direction.name() == name)
+        Self::VARIANTS.iter().copied().find(|direction| direction.name() == name)
     }
 
     pub fn includes(self, value: f64) -> bool {

@@ -265,3 +265,9 @@ fn groups_name_inputs_and_their_elements() {
         assert_eq!(refused.to_string(), format!("the groups cannot be used: {expected}"));
     }
 }
+
+#[test]
+fn signs_keep_their_names_and_order() {
+    let names = "both positive negative";
+    assert_eq!(Vec::from_iter(FactorSign::VARIANTS.iter().map(|it| it.name())).join(" "), names);
+}

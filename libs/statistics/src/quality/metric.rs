@@ -1,6 +1,7 @@
 //! The names of the quality metrics, and the kinds of model that they apply to.
 
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 use super::CustomMetric;
 
@@ -79,9 +80,9 @@ pub enum Metric {
     Custom(CustomMetric),
 }
 
-impl Metric {
-    /// In the order in which they are shown.
-    pub const ALL: [Self; 18] = [
+/// The built-in metrics, in the order in which they are shown. The derive cannot leave out [`Metric::Custom`].
+impl VariantArray for Metric {
+    const VARIANTS: &'static [Self] = &[
         Self::Auc,
         Self::AveragePrecision,
         Self::Accuracy,
@@ -101,7 +102,9 @@ impl Metric {
         Self::HitRate,
         Self::Coverage,
     ];
+}
 
+impl Metric {
     /// The name, the title, the ideal value, and whether the metric is a share.
     const fn facts(self) -> (&'static str, &'static str, Ideal, bool) {
         match self {
@@ -181,7 +184,7 @@ impl Metric {
 
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|metric| metric.name() == name)
+        Self::VARIANTS.iter().copied().find(|metric| metric.name() == name)
     }
 
     /// `None` for calibration and bias, which can be too large as well as too small.

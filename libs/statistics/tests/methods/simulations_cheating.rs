@@ -9,6 +9,7 @@ use starling_statistics::quality::{
     AssignedRequests, ClassSample, EstimateResult, LabelledSample, Metric, NumberSample, Units, add_failures,
 };
 use starling_statistics::verdict::{Difference, Evidence, LabelCounts, PairedAdvantage, Verdict, evidence};
+use strum::VariantArray;
 
 use crate::simulations_quality::{classifiers_with_noise, normal};
 
@@ -219,7 +220,7 @@ fn passes((account, stable, difference): Measurement, metric: Metric, margin: f6
 #[test]
 fn no_candidate_passes_by_shaping_its_own_yardstick() {
     let random = &mut StdRng::seed_from_u64(142);
-    for metric in Metric::ALL {
+    for &metric in Metric::VARIANTS {
         let (models, margin) = settings(metric);
         for (model, trick) in
             models.iter().flat_map(|model| tricks(*model).iter().map(|trick| (*model, *trick)))

@@ -233,3 +233,33 @@ fn an_id_that_does_not_fit_is_refused_with_what_is_missing() {
     cluster.delete("digits");
     assert!(matches!(model_of(&cluster.state, &decision), Err(ExplainError::UnknownModel { .. })));
 }
+
+#[test]
+fn steps_keep_their_names() {
+    let name = || "rule".parse::<RuleName>().unwrap();
+    let bucket = Bucket::new(0).unwrap();
+    let steps = [
+        RoutingStep::Made { node: NodeId::new(1), boot: 1, sequence: 1 },
+        RoutingStep::Route { epoch: Epoch::new(1), weights: Vec::new() },
+        RoutingStep::Pinned,
+        RoutingStep::RuleNotMet { index: 0, name: name() },
+        RoutingStep::RuleLeftOut { index: 0, name: name(), bucket, portion: ppm(1) },
+        RoutingStep::RuleTaken {
+            index: 0,
+            name: name(),
+            bucket: None,
+            portion: ppm(1),
+            version: String::new(),
+        },
+        RoutingStep::NoRule { rules: 1 },
+        RoutingStep::Enrolment {
+            rollout: "next".parse().unwrap(),
+            bucket: None,
+            enrolment: ppm(1),
+            stable: String::new(),
+        },
+        RoutingStep::Arm { bucket, start: 0, end: 1, version: String::new(), arm: None, weight: ppm(1) },
+    ];
+    let names = "made route pinned ruleNotMet ruleLeftOut ruleTaken noRule enrolment arm";
+    assert_eq!(steps.each_ref().map(RoutingStep::kind).join(" "), names);
+}

@@ -2,6 +2,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
+use strum::VariantArray;
 
 use super::CloseReason;
 
@@ -9,7 +10,7 @@ use super::CloseReason;
 pub(super) const HEAD_BYTES: usize = 13;
 
 /// Kind of a frame. The numbers are part of the protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 #[repr(u8)]
 pub(super) enum FrameKind {
     /// The first frame, with a `ForwardHello`.
@@ -26,11 +27,6 @@ pub(super) enum FrameKind {
     Refusal = 6,
     /// The sender accepts no new requests, but answers those in progress. No body.
     Leaving = 7,
-}
-
-impl FrameKind {
-    const ALL: [Self; 7] =
-        [Self::Hello, Self::Welcome, Self::Request, Self::Cancel, Self::Answer, Self::Refusal, Self::Leaving];
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +67,7 @@ pub(super) fn take(buffer: &mut BytesMut, body_bytes_max: usize) -> Result<Optio
     if body_bytes > body_bytes_max {
         return Err(CloseReason::Frame(format!("{body_bytes} bytes, and {body_bytes_max} are allowed")));
     }
-    let Some(kind) = FrameKind::ALL.into_iter().find(|known| *known as u8 == kind) else {
+    let Some(kind) = FrameKind::VARIANTS.iter().copied().find(|known| *known as u8 == kind) else {
         return Err(CloseReason::Frame(format!("kind {kind} is not known")));
     };
     if buffer.len() < HEAD_BYTES + body_bytes {
@@ -117,5 +113,12 @@ mod tests {
         assert!(take(&mut too_long, 100).unwrap_err().to_string().contains("101 bytes"));
         let mut unknown = BytesMut::from(&[0, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 1][..]);
         assert!(take(&mut unknown, 100).unwrap_err().to_string().contains("kind 8"));
+    }
+
+    #[test]
+    fn kinds_keep_their_numbers() {
+        let kinds =
+            Vec::from_iter(FrameKind::VARIANTS.iter().map(|kind| format!("{kind:?}={}", *kind as u8)));
+        assert_eq!(kinds.join(" "), "Hello=1 Welcome=2 Request=3 Cancel=4 Answer=5 Refusal=6 Leaving=7");
     }
 }

@@ -5,6 +5,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use prost::Message;
 use starling_proto::inference::model_infer_request::InferRequestedOutputTensor;
+use strum::VariantArray;
 
 use super::*;
 
@@ -102,7 +103,7 @@ proptest! {
 
     #[test]
     fn shapes_and_raw_contents_of_any_kind_are_checked_or_refused(
-        data_type in prop::sample::select(&DataType::ALL[..]),
+        data_type in prop::sample::select(DataType::VARIANTS),
         declared in prop::sample::select(&["FP32", "BYTES", "UINT8", "INT64", "FP8", ""][..]),
         sends_right_type: bool,
         expected in vec(-1_i64..4, 0..4),
@@ -130,7 +131,7 @@ proptest! {
 
     #[test]
     fn typed_contents_of_any_kind_are_checked_or_refused(
-        data_type in prop::sample::select(&DataType::ALL[..]),
+        data_type in prop::sample::select(DataType::VARIANTS),
         rows in 0_i64..4,
         ints in vec(any::<i32>(), 0..4),
         uints in vec(any::<u32>(), 0..4),

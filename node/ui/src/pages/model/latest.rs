@@ -5,6 +5,7 @@ use maud::{Markup, html};
 use starling_proto::admin::{SignalValue, SignalsRequest};
 use starling_resources::signals::Signal;
 use starling_statistics::quality::Metric;
+use strum::VariantArray;
 use tonic::Status;
 
 use super::quality::number;
@@ -24,7 +25,8 @@ pub(super) fn show(signals: &[SignalValue], subject: &str, version: &str) -> Mar
     };
     let value = |signal: Signal| find(subject, signal.name())?.value;
     let known_metric = |metric: &Metric| Some((*metric, find(version, metric.name())?.value?));
-    let quality = Metric::ALL.iter().filter(|metric| **metric != Metric::Coverage).find_map(known_metric);
+    let quality =
+        Metric::VARIANTS.iter().filter(|metric| **metric != Metric::Coverage).find_map(known_metric);
     let label = version.split_once(' ').map_or("", |(_, label)| label);
     let usage = Usage::from_signals(signals, subject);
 
