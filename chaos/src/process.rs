@@ -336,12 +336,8 @@ fn port_of(address: &str) -> Result<u16> {
 
 /// Child processes of a process, such as those in which a node runs jobs.
 pub fn children(parent_pid: u32) -> Vec<u32> {
-    let child = |entry: std::fs::DirEntry| {
-        let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
-        let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
-        // The format is `pid (name) state parent_pid ...`.
-        let parent = stat.rsplit(')').next()?.split_whitespace().nth(1)?;
-        (parent.parse() == Ok(parent_pid)).then_some(pid)
-    };
-    std::fs::read_dir("/proc").into_iter().flatten().filter_map(Result::ok).filter_map(child).collect()
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+    let children =
+        processes.filter(|process| process.stat().is_ok_and(|stat| stat.ppid.cast_unsigned() == parent_pid));
+    children.map(|process| process.pid.cast_unsigned()).collect()
 }

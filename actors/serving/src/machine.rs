@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use procfs::{FromReadSI, KernelStats};
 use rustix::process::{Resource, getrlimit};
 use starling_engine::process::memory::{CONTROL_GROUPS, GroupMemory, field, group_memory};
 use starling_engine::process::process_groups::TICKS_PER_SECOND;
@@ -116,13 +117,12 @@ fn open_files() -> Option<f64> {
 }
 
 fn total_cpu(stat: &str) -> Option<Cpu> {
-    let all = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
-    let ticks: Vec<f64> = all.split_whitespace().map_while(|number| number.parse().ok()).collect();
-    // The columns are user, nice, system, idle, iowait, irq, softirq and steal. `user` includes the time of
-    // guests.
-    let busy: f64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|index| ticks.get(*index)).sum();
-    let processors = stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
-    (processors > 0).then_some(Cpu { busy_seconds: busy / TICKS_PER_SECOND, processors: processors as f64 })
+    let KernelStats { total, cpu_time, .. } =
+        KernelStats::from_read(stat.as_bytes(), procfs::current_system_info()).ok()?;
+    // `user` includes the time of guests.
+    let others: u64 = [total.irq, total.softirq, total.steal].into_iter().flatten().sum();
+    let busy_seconds = (total.user + total.nice + total.system + others) as f64 / TICKS_PER_SECOND;
+    (!cpu_time.is_empty()).then_some(Cpu { busy_seconds, processors: cpu_time.len() as f64 })
 }
 
 fn limited_memory(group: GroupMemory) -> Option<f64> {
@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn a_container_uses_its_own_limits_and_otherwise_those_of_the_machine() {
-        let machine = "cpu  100 0 50 900 50 0 25 25 7 0\ncpu0 1 2\ncpu1 1 2\nintr 7\n";
+        let machine = "cpu  100 0 50 900 50 0 25 25 7 0\ncpu0 1 2 3 4\ncpu1 1 2 3 4\nintr 7\n\
+                       ctxt 1\nbtime 1\nprocesses 1\n";
         assert_eq!(total_cpu(machine), Some(Cpu { busy_seconds: 2.0, processors: 2.0 }));
         assert_eq!(limited_memory(GroupMemory { limit: 1000, used: Some(500) }), Some(0.5));
         assert_eq!(total_memory("MemTotal:  8000 kB\nMemFree: 1 kB\nMemAvailable:  2000 kB\n"), Some(0.75));

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use procfs::{FromRead, ProcessCGroups};
 use rustix::process::getpid;
 use rustix::thread::sched_getaffinity;
 
@@ -41,13 +42,11 @@ pub(super) fn limited_cpu(membership: &str, root: &Path) -> Option<Cpu> {
 /// group as `root` although `membership` has the path on the host, so folders that are missing are skipped.
 fn smallest_quota(membership: &str, root: &Path) -> Option<Quota> {
     let mut quotas = Vec::new();
-    for line in membership.lines() {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
-        let groups = Path::new(path.trim_start_matches('/')).ancestors();
-        if controllers.is_empty() {
+    for member in ProcessCGroups::from_read(membership.as_bytes()).into_iter().flatten() {
+        let groups = Path::new(member.pathname.trim_start_matches('/')).ancestors();
+        if member.controllers.is_empty() {
             quotas.extend(groups.filter_map(|group| quota_v2(&root.join(group))));
-        } else if controllers.split(',').any(|controller| controller == "cpu") {
+        } else if member.controllers.iter().any(|controller| controller == "cpu") {
             quotas.extend(groups.filter_map(|group| quota_v1(root, group)));
         }
     }

@@ -5,6 +5,8 @@
 
 use std::collections::{HashMap, HashSet};
 
+use procfs::FromRead;
+use procfs::process::Stat;
 use rustix::io::Errno;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
@@ -47,7 +49,7 @@ struct Process {
     /// The time of its children that have ended.
     reaped_ticks: u64,
     has_idle_priority: bool,
-    niceness: i8,
+    niceness: i64,
 }
 
 impl ProcessTree {
@@ -106,21 +108,17 @@ impl Reading {
 
 impl Process {
     fn read(id: u32) -> Option<Self> {
-        Self::parse(&String::from_utf8_lossy(&std::fs::read(format!("/proc/{id}/stat")).ok()?))
+        Self::parse(&std::fs::read(format!("/proc/{id}/stat")).ok()?)
     }
 
-    fn parse(stat: &str) -> Option<Self> {
-        // The second field is the name, which may contain spaces and parentheses.
-        let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-        // Fields are numbered as in proc_pid_stat(5), so `fields` starts with number 3.
-        let text = |number: usize| fields.get(number - 3);
-        let field = |number: usize| text(number)?.parse::<u64>().ok();
+    fn parse(stat: &[u8]) -> Option<Self> {
+        let stat = Stat::from_read(stat).ok()?;
         Some(Self {
-            parent: u32::try_from(field(4)?).ok()?,
-            ticks: field(14)? + field(15)?,
-            reaped_ticks: field(16)? + field(17)?,
-            has_idle_priority: i32::try_from(field(41)?) == Ok(libc::SCHED_IDLE),
-            niceness: text(19)?.parse().ok()?,
+            parent: stat.ppid.try_into().ok()?,
+            ticks: stat.utime + stat.stime,
+            reaped_ticks: (stat.cutime + stat.cstime).try_into().ok()?,
+            has_idle_priority: stat.policy == Some(libc::SCHED_IDLE.cast_unsigned()),
+            niceness: stat.nice,
         })
     }
 }
@@ -186,13 +184,13 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_parentheses_does_not_shift_the_fields() {
-        let stat = "42 (a) b (c) S 7 42 42 0 -1 4194304 90 0 0 0 11 22 33 44 15 -5 1 0 500 1000 100 \
+    fn a_name_with_parentheses_and_invalid_utf8_does_not_shift_the_fields() {
+        let stat = b"42 (a) b\xff (c) S 7 42 42 0 -1 4194304 90 0 0 0 11 22 33 44 15 -5 1 0 500 1000 100 \
                     18446744073709551615 1 1 1 0 0 0 0 0 0 0 0 0 17 1 0 5 0 0 0\n";
         let expected =
             Process { parent: 7, ticks: 33, reaped_ticks: 77, has_idle_priority: true, niceness: -5 };
         assert_eq!(Process::parse(stat), Some(expected));
-        assert_eq!(Process::parse(""), None);
+        assert_eq!(Process::parse(b""), None);
     }
 
     #[test]

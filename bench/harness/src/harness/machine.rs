@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use procfs::FromRead;
+use procfs::process::Stat;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use starling_bench::figures::Machine;
 
@@ -48,20 +50,8 @@ pub fn resident_bytes(pid: u32) -> Result<u64> {
 
 /// Processor time that a process has used, in steps of 10 ms.
 pub fn processor_time(pid: u32) -> Result<Duration> {
-    let stat = read_file(&format!("/proc/{pid}/stat"))?;
-    cpu_ticks(&stat)
-        .map(|ticks| Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64))
-        .with_context(|| format!("/proc/{pid}/stat has an unexpected format"))
-}
-
-/// Sum of user and system time. The process name in parentheses may contain any characters.
-fn cpu_ticks(stat: &str) -> Option<u64> {
-    const UTIME_INDEX: usize = 11;
-    let (_, fields) = stat.rsplit_once(')')?;
-    let mut times = fields.split_whitespace().skip(UTIME_INDEX);
-    let user: u64 = times.next()?.parse().ok()?;
-    let system: u64 = times.next()?.parse().ok()?;
-    Some(user + system)
+    let stat = Stat::from_file(format!("/proc/{pid}/stat"))?;
+    Ok(Duration::from_secs_f64((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64))
 }
 
 /// Finds the value in the first line of the form `key: value`.
@@ -84,12 +74,6 @@ fn read_file(path: &str) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_name_with_spaces_and_parentheses_hides_nothing() {
-        let stat = "42 (a) name (b) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 4 0 1000 1 1";
-        assert_eq!(cpu_ticks(stat), Some(300));
-    }
 
     #[test]
     fn work_stays_on_its_cores_with_the_threads_that_it_starts() {

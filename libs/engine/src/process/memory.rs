@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use procfs::{FromRead, ProcessCGroups};
+
 pub const CONTROL_GROUPS: &str = "/sys/fs/cgroup";
 
 /// A group of version 1 without a limit has a number just below 2^63.
@@ -136,18 +138,15 @@ impl Group {
 /// may be missing, and then have no limit.
 fn groups(membership: &str, root: &Path) -> Vec<Group> {
     let mut groups = Vec::new();
-    for line in membership.lines() {
-        // A line of `/proc/self/cgroup` is `ID:CONTROLLERS:PATH`. In version 2, the controllers are empty.
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
-        let (root, names) = if controllers.is_empty() {
+    for member in ProcessCGroups::from_read(membership.as_bytes()).into_iter().flatten() {
+        let (root, names) = if member.controllers.is_empty() {
             (root.to_owned(), &VERSION_2)
-        } else if controllers.split(',').any(|controller| controller == "memory") {
+        } else if member.controllers.iter().any(|controller| controller == "memory") {
             (root.join("memory"), &VERSION_1)
         } else {
             continue;
         };
-        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+        for group in Path::new(member.pathname.trim_start_matches('/')).ancestors() {
             let folder = root.join(group);
             groups.push(Group { statistics: read(&folder.join("memory.stat")), folder, names });
         }

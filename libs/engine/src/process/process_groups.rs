@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use procfs::FromRead;
+use procfs::process::Stat;
 
 use crate::process::memory::field;
 
@@ -179,7 +181,9 @@ fn all_processes(root: &Path) -> HashMap<i32, Process> {
     let entries = std::fs::read_dir(root).into_iter().flatten().flatten();
     let processes = entries.filter_map(|entry| {
         let pid = entry.file_name().to_str()?.parse::<i32>().ok()?;
-        Some((pid, parse(&std::fs::read(entry.path().join("stat")).ok()?)?))
+        let stat = Stat::from_file(entry.path().join("stat")).ok()?;
+        let ticks = (stat.utime + stat.stime).saturating_add_signed(stat.cutime + stat.cstime);
+        Some((pid, Process { parent: stat.ppid, group: stat.pgrp, ticks }))
     });
     processes.collect()
 }
@@ -213,17 +217,6 @@ fn measure_groups(root: &Path, leaders: &BTreeSet<i32>) -> HashMap<i32, Measurem
     members.into_iter().map(|(leader, pids)| (leader, sums(&pids))).collect()
 }
 
-/// Parses `/proc/PID/stat`, which starts with `PID (NAME) STATE PARENT GROUP`. The name may have any characters.
-fn parse(stat: &[u8]) -> Option<Process> {
-    let after_name = stat.rsplit(|byte| *byte == b')').next()?;
-    let mut fields = str::from_utf8(after_name).ok()?.split_whitespace().skip(1);
-    let parent = fields.next()?.parse().ok()?;
-    let group = fields.next()?.parse().ok()?;
-    // `utime`, `stime`, `cutime` and `cstime` in proc_pid_stat(5).
-    let ticks = fields.skip(8).take(4).filter_map(|field| field.parse::<u64>().ok()).sum();
-    Some(Process { parent, group, ticks })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -241,7 +234,8 @@ mod tests {
         ] {
             let folder = root.path().join(number.to_string());
             std::fs::create_dir(&folder).unwrap();
-            let stat = format!("{number} (a) 7 b) S {parent} {group} 1 0 -1 64 99 99 99 99 1 2 3 4 20 0");
+            let fields = format!("S {parent} {group} 1 0 -1 64 99 99 99 99 1 2 3 4 20{}", " 0".repeat(34));
+            let stat = [format!("{number} ").as_bytes(), b"(a) 7 \xff) ", fields.as_bytes()].concat();
             std::fs::write(folder.join("stat"), stat).unwrap();
             std::fs::write(folder.join("status"), format!("Name: a\nVmRSS:\t {resident} kB\n")).unwrap();
             if let Some(proportional) = proportional {

@@ -4,12 +4,13 @@
 //! more time for its rows, and the time that it waits for a CPU does not count.
 
 use std::collections::HashMap;
-use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
 use parking_lot::Mutex;
+use procfs::FromRead;
+use procfs::process::Schedstat;
 
 use crate::runs::run_stop::RunStop;
 
@@ -144,14 +145,13 @@ fn longest_wait(earlier: &CpuWaits, now: &CpuWaits) -> Duration {
 
 /// Adds the threads of a process and of its descendants. Those that end meanwhile are left out.
 fn read_cpu_waits(process: u32, waits: &mut CpuWaits) {
-    let read = |task: &Path, name: &str| fs::read_to_string(task.join(name)).unwrap_or_default();
     for task in fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten() {
         let id = task.file_name().to_str().and_then(|name| name.parse::<u32>().ok());
-        // The fields are the time on a CPU, the wait for one, and the number of time slices.
-        let nanos = read(&task.path(), "schedstat").split(' ').nth(1).and_then(|field| field.parse().ok());
-        waits.extend(id.zip(nanos.map(Duration::from_nanos)));
+        let times = Schedstat::from_file(task.path().join("schedstat")).ok();
+        waits.extend(id.zip(times.map(|times| Duration::from_nanos(times.run_delay))));
 
-        for child in read(&task.path(), "children").split(' ').filter_map(|child| child.parse().ok()) {
+        let children = fs::read_to_string(task.path().join("children")).unwrap_or_default();
+        for child in children.split(' ').filter_map(|child| child.parse().ok()) {
             read_cpu_waits(child, waits);
         }
     }
