@@ -14,7 +14,6 @@ mod proxies;
 mod request;
 mod response;
 mod self_signed;
-mod socks;
 #[cfg(test)]
 mod test_server;
 #[cfg(test)]

@@ -1,11 +1,15 @@
 //! Tests the client against real servers on loopback.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::JoinHandle;
 
+use super::proxies::Proxies;
 use super::test_server::{TestCertificate, TestServer, read_head, response};
+use super::transport::Transport;
 use super::*;
 
 const QUICK: Retry = Retry { attempts: 3, first_pause: Duration::from_millis(1), ..Retry::DEFAULT };
@@ -200,5 +204,99 @@ async fn tls_goes_through_a_tunnel_of_an_http_or_socks_proxy() {
         let client = Client::new(trusting(&server)).with_proxy(&proxy);
         client.send(&get(&"https://hooks.invalid/a".parse().unwrap()).retry(Retry::NEVER)).await.unwrap();
         assert!(server.requests()[0].starts_with("GET /a HTTP/1.1"), "{scheme}");
+    }
+}
+
+/// The destination that a client has named to a SOCKS proxy.
+enum Destination {
+    Address(IpAddr),
+    Name(String),
+}
+
+async fn read_socks_text(stream: &mut TcpStream) -> String {
+    let mut text = vec![0; stream.read_u8().await.unwrap().into()];
+    stream.read_exact(&mut text).await.unwrap();
+    String::from_utf8(text).unwrap()
+}
+
+/// Starts a SOCKS5 proxy for one request, which it answers itself. It requires the password `p@ss%41` of the user `me`.
+/// Returns its port.
+async fn socks_proxy() -> (u16, JoinHandle<Option<Destination>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let serving = tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut greeting = [0; 3];
+        stream.read_exact(&mut greeting).await.unwrap();
+        assert_eq!(greeting, [5, 1, 2]);
+        stream.write_all(&[5, 2]).await.unwrap();
+
+        assert_eq!(stream.read_u8().await.unwrap(), 1);
+        let login = [read_socks_text(&mut stream).await, read_socks_text(&mut stream).await];
+        if login != ["me", "p@ss%41"] {
+            stream.write_all(&[1, 1]).await.unwrap();
+            return None;
+        }
+        stream.write_all(&[1, 0]).await.unwrap();
+
+        let destination = match stream.read_u32().await.unwrap().to_be_bytes() {
+            [5, 1, 0, 1] => Destination::Address(stream.read_u32().await.unwrap().to_be_bytes().into()),
+            [5, 1, 0, 4] => Destination::Address(stream.read_u128().await.unwrap().to_be_bytes().into()),
+            [5, 1, 0, 3] => Destination::Name(read_socks_text(&mut stream).await),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(stream.read_u16().await.unwrap(), 80);
+        stream.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.unwrap();
+
+        let head = read_head(&mut stream).await.unwrap();
+        assert!(head.starts_with("GET /a HTTP/1.1") && !head.contains("authorization"), "{head}");
+        stream.write_all(ok("").as_bytes()).await.unwrap();
+        Some(destination)
+    });
+    (port, serving)
+}
+
+/// Uses a transport, because a client never sends `localhost` to a proxy, and no other name resolves everywhere.
+async fn get_localhost_through(proxy: &str) -> Result<StatusCode, ErrorKind> {
+    let proxy = Proxies::all(proxy, "").for_url(&"http://hooks.invalid".parse().unwrap()).unwrap();
+    let transport =
+        Transport::new(Some(proxy), client_config(false, None, None)?, false, &ClientOptions::default())?;
+    let request = reqwest::Request::new(reqwest::Method::GET, "http://localhost/a".parse().unwrap());
+    Ok(transport.send(request).await?.status())
+}
+
+#[tokio::test]
+async fn socks_works_with_a_password_and_only_socks5h_leaves_names_to_the_proxy() {
+    for scheme in ["socks5", "socks5h"] {
+        let (port, serving) = socks_proxy().await;
+        let status = get_localhost_through(&format!("{scheme}://me:p%40ss%2541@127.0.0.1:{port}")).await;
+        assert_eq!(status.unwrap(), StatusCode::OK);
+        match serving.await.unwrap().unwrap() {
+            Destination::Address(address) => {
+                assert!(scheme == "socks5" && address.is_loopback(), "{address}")
+            }
+            Destination::Name(name) => assert_eq!((scheme, name.as_str()), ("socks5h", "localhost")),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_socks_proxy_that_refuses_is_named_without_its_password() {
+    let (open_port, _serving) = socks_proxy().await;
+    // A socket that does not listen keeps its port closed.
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+
+    for (port, cause) in [
+        (open_port, "credentials not accepted"),
+        (closed.local_addr().unwrap().port(), "failed to create underlying connection"),
+    ] {
+        let error = get_localhost_through(&format!("socks5h://me:hush@127.0.0.1:{port}")).await.unwrap_err();
+        let ErrorKind::Connect(message) = error else { panic!("{error:?}") };
+        assert!(
+            message.starts_with(&format!("no connection through the proxy 127.0.0.1:{port},")),
+            "{message}"
+        );
+        assert!(message.ends_with(cause) && !message.contains("hush"), "{message}");
     }
 }

@@ -1,25 +1,21 @@
 //! Sends a single request over pooled connections, and explains why a connection failed.
 
-use std::error::Error;
 use std::time::Duration;
 
-use hyper_rustls::HttpsConnector;
-use hyper_util::client::legacy;
 use hyper_util::client::proxy::matcher::Intercept;
-use hyper_util::rt::TokioExecutor;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Body;
 use rustls::{AlertDescription, ClientConfig};
 
 use super::client::ClientOptions;
 use super::error::{ErrorKind, innermost};
-use super::socks::SocksConnector;
 
 /// Time limit for a TCP connection without TLS or a proxy. If the host has several IP addresses, the time is divided
 /// among them.
 const PLAIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a connection with TLS or a proxy. It includes the handshake, and the proxy's connection to the
 /// server.
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default number of idle connections that are kept for each host.
 const IDLE_CONNECTIONS: usize = 2;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -27,17 +23,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// A pool of connections that share a proxy and a TLS configuration. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Transport {
-    pool: Pool,
+    client: reqwest::Client,
     /// Host and port of the proxy, without its password.
     proxy: Option<String>,
     connect_timeout: Duration,
-}
-
-#[derive(Clone)]
-enum Pool {
-    Reqwest(reqwest::Client),
-    /// A hyper client that connects through a SOCKS proxy. `legacy` is the name of hyper-util's pooling client.
-    Socks(Box<legacy::Client<HttpsConnector<SocksConnector>, Body>>),
 }
 
 impl Transport {
@@ -48,65 +37,33 @@ impl Transport {
         uses_tls: bool,
         options: &ClientOptions,
     ) -> Result<Self, ErrorKind> {
-        let http2_only = options.http2_only;
-        let idle_connections = options.idle_connections.unwrap_or(IDLE_CONNECTIONS);
-        let idle_timeout = options.idle_timeout.unwrap_or(IDLE_TIMEOUT);
-        if http2_only {
+        if options.http2_only {
             tls.alpn_protocols = vec![b"h2".to_vec()];
         }
         let proxy_address = proxy.as_ref().and_then(|proxy| proxy.uri().authority()).map(ToString::to_string);
 
         let connect_timeout =
             if uses_tls || proxy.is_some() { CONNECT_TIMEOUT } else { PLAIN_CONNECT_TIMEOUT };
-        let pool = match proxy {
-            Some(proxy) if proxy.uri().scheme_str().is_some_and(|scheme| scheme.starts_with("socks")) => {
-                let connector = HttpsConnector::from((SocksConnector(proxy), tls));
-                let mut builder = legacy::Client::builder(TokioExecutor::new());
-                builder
-                    .http2_only(http2_only)
-                    .pool_max_idle_per_host(idle_connections)
-                    .pool_idle_timeout(idle_timeout);
-                Pool::Socks(Box::new(builder.build(connector)))
-            }
-            proxy => Pool::Reqwest(
-                reqwest_client(
-                    proxy.as_ref(),
-                    tls,
-                    connect_timeout,
-                    http2_only,
-                    idle_connections,
-                    idle_timeout,
-                )
-                .map_err(|error| ErrorKind::Configuration(innermost(&error.without_url()).to_string()))?,
-            ),
-        };
-        Ok(Self { pool, proxy: proxy_address, connect_timeout })
+        let client = reqwest_client(proxy.as_ref(), tls, connect_timeout, options)
+            .map_err(|error| ErrorKind::Configuration(innermost(&error.without_url()).to_string()))?;
+        Ok(Self { client, proxy: proxy_address, connect_timeout })
     }
 
     /// Returns as soon as the head of the response has arrived.
     pub(super) async fn send(&self, request: reqwest::Request) -> Result<http::Response<Body>, ErrorKind> {
-        match &self.pool {
-            Pool::Reqwest(client) => client.execute(request).await.map(Into::into).map_err(|error| {
-                let error = error.without_url();
-                if error.is_builder() {
-                    ErrorKind::Configuration(innermost(&error).to_string())
-                } else if error.is_connect() && error.is_timeout() && self.proxy.is_none() {
-                    ErrorKind::ConnectTimeout(self.connect_timeout)
-                } else {
-                    self.classify_error(&error, error.is_connect())
-                }
-            }),
-            Pool::Socks(client) => {
-                let request = http::Request::<Body>::try_from(request);
-                let request =
-                    request.map_err(|error| ErrorKind::Configuration(error.without_url().to_string()))?;
-                let response = client.request(request).await;
-                Ok(response.map_err(|error| self.classify_error(&error, error.is_connect()))?.map(Body::wrap))
+        self.client.execute(request).await.map(Into::into).map_err(|error| {
+            let error = error.without_url();
+            if error.is_builder() {
+                ErrorKind::Configuration(innermost(&error).to_string())
+            } else if error.is_connect() && error.is_timeout() && self.proxy.is_none() {
+                ErrorKind::ConnectTimeout(self.connect_timeout)
+            } else {
+                self.classify_error(&error)
             }
-        }
+        })
     }
 
-    fn classify_error(&self, error: &(dyn Error + 'static), is_connect: bool) -> ErrorKind {
+    fn classify_error(&self, error: &reqwest::Error) -> ErrorKind {
         let cause = innermost(error);
         if let Some(rustls::Error::InvalidCertificate(reason)) = cause.downcast_ref() {
             return ErrorKind::ServerCertificate(reason.to_string());
@@ -134,7 +91,7 @@ impl Transport {
         }
 
         match &self.proxy {
-            _ if !is_connect => ErrorKind::Interrupted(cause),
+            _ if !error.is_connect() => ErrorKind::Interrupted(cause),
             Some(proxy) => ErrorKind::Connect(format!(
                 "no connection through the proxy {proxy}, which this node's environment names: {cause}"
             )),
@@ -147,9 +104,7 @@ fn reqwest_client(
     proxy: Option<&Intercept>,
     tls: ClientConfig,
     connect_timeout: Duration,
-    http2_only: bool,
-    idle_connections: usize,
-    idle_timeout: Duration,
+    options: &ClientOptions,
 ) -> reqwest::Result<reqwest::Client> {
     let mut builder = reqwest::Client::builder()
         .use_preconfigured_tls(tls)
@@ -157,15 +112,21 @@ fn reqwest_client(
         // Starling's own `Client` follows redirects, because each hop may need other credentials and another transport.
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(connect_timeout)
-        .pool_max_idle_per_host(idle_connections)
-        .pool_idle_timeout(idle_timeout);
-    if http2_only {
+        .pool_max_idle_per_host(options.idle_connections.unwrap_or(IDLE_CONNECTIONS))
+        .pool_idle_timeout(options.idle_timeout.unwrap_or(IDLE_TIMEOUT));
+    if options.http2_only {
         builder = builder.http2_prior_knowledge();
     }
     if let Some(proxy) = proxy {
         let mut reqwest_proxy = reqwest::Proxy::all(proxy.uri().to_string())?;
         if let Some(authorization) = proxy.basic_auth() {
             reqwest_proxy = reqwest_proxy.custom_http_auth(authorization.clone());
+        }
+        if let Some((user, password)) = proxy.raw_auth() {
+            // reqwest writes these into the SOCKS proxy's URL without escaping `%`, and later decodes them.
+            let [user, password] =
+                [user, password].map(|text| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string());
+            reqwest_proxy = reqwest_proxy.basic_auth(&user, &password);
         }
         builder = builder.proxy(reqwest_proxy);
     }
