@@ -35,9 +35,9 @@ mod zip_names;
 
 #[cfg(fuzzing)]
 pub mod fuzzing {
-    /// Reads a file as a ZIP archive and as safetensors. Returns whether it is either.
+    /// Returns whether the file can be read as safetensors.
     pub fn read_weights(file: &std::path::Path) -> bool {
-        !super::zip_names::zip_names(file).is_empty() || super::safetensors::SafeTensors::open(file).is_ok()
+        super::safetensors::SafeTensors::open(file).is_ok()
     }
 }
 

@@ -497,22 +497,15 @@ fn project_with(files: &[(&str, &[u8])]) -> tempfile::TempDir {
     folder
 }
 
-/// A ZIP archive with only the fields that lead to its names.
+/// A ZIP archive whose entries all have these contents, uncompressed.
 fn zip_with(contents: &[u8], names: &[&str]) -> Vec<u8> {
-    let mut bytes = b"PK\x03\x04".to_vec();
-    bytes.extend_from_slice(contents);
+    let mut archive = zip::ZipWriter::new(std::io::Cursor::new(Vec::new()));
+    let options = zip::write::SimpleFileOptions::default().compression_method(zip::CompressionMethod::Stored);
     for name in names {
-        let mut entry = [0_u8; 46];
-        entry[..4].copy_from_slice(b"PK\x01\x02");
-        entry[28] = u8::try_from(name.len()).unwrap();
-        bytes.extend_from_slice(&entry);
-        bytes.extend_from_slice(name.as_bytes());
+        archive.start_file(*name, options).unwrap();
+        std::io::Write::write_all(&mut archive, contents).unwrap();
     }
-    let mut end = [0_u8; 22];
-    end[..4].copy_from_slice(b"PK\x05\x06");
-    end[10] = u8::try_from(names.len()).unwrap();
-    bytes.extend_from_slice(&end);
-    bytes
+    archive.finish().unwrap().into_inner()
 }
 
 #[test]
