@@ -154,7 +154,7 @@ fn rows_of<'a>(inputs: &[TensorSpec], request: &'a CheckedRequest, rows_max: usi
     Some(rows)
 }
 
-/// A cell of the reference rows, as `write_reference_rows` in `starling_runner/export/export.py` writes it.
+/// A cell of the reference rows, as `write_reference_rows` in `starling_runner/compiler/export.py` writes it.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Cell {

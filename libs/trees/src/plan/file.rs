@@ -1,5 +1,5 @@
 //! Reads a plan (a fitted Python model as data), and checks every index and length in it.
-//! `libs/engine/python/starling_runner/export/plan_file.py` writes the file.
+//! `libs/engine/python/starling_runner/compiler/plan_file.py` writes the file.
 //!
 //! The file is a JSON header, which the `Stored` types mirror, followed by binary arrays that each `Section` points to.
 //! A lookup maps a column's categories to indexes (slots), and a block makes features from one column. A join sums or
