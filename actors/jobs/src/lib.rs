@@ -482,84 +482,8 @@ impl Job {
         }
     }
 
-    /// Checks the names that a batch job gives to the columns it writes.
-    fn check_columns(&self) -> Result<(), FieldError> {
-        if self.outputs.as_ref().is_some_and(BTreeMap::is_empty) {
-            return Err(FieldError::new("spec.outputs", "must name an output, as in `risk: score`"));
-        }
-
-        let outputs = self.outputs.iter().flat_map(BTreeMap::keys).map(|name| ("outputs", Some(name)));
-        let others =
-            [("versionColumn", self.version_column.as_ref()), ("timeColumn", self.time_column.as_ref())];
-        let mut taken = BTreeSet::from_iter(self.keep.iter().flatten().map(|name| name.to_lowercase()));
-        for (field, name) in outputs.chain(others) {
-            if let Some(name) = name.filter(|name| name.is_empty() || !taken.insert(name.to_lowercase())) {
-                let problem = format!("names the column '{name}', but each column needs a name of its own");
-                return Err(FieldError::new(format!("spec.{field}"), problem));
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks the fields that refer to the logged rows of a batch job.
-    fn check_logging(&self) -> Result<(), FieldError> {
-        let invalid = |field: &str, problem: &str| Err(FieldError::new(format!("spec.{field}"), problem));
-        let is_replayed = self.replay_for_gates == Some(true);
-        if is_replayed && !self.is_captured() {
-            return invalid("replayForGates", "needs `capture: true`, because gates replay the logged rows");
-        }
-        if self.event_time.is_some() && !self.is_captured() {
-            return invalid("eventTime", "needs `capture: true`, because it is the time of the logged rows");
-        }
-        if is_replayed && self.version.is_some() {
-            return invalid(
-                "replayForGates",
-                "cannot be set with `version`, because no rollout changes that",
-            );
-        }
-        Ok(())
-    }
-}
-
-impl Kind for Job {
-    const NAME: &'static str = "Job";
-    const PLURAL: &'static str = "jobs";
-    const HAS_FINALIZER: bool = true;
-
-    fn check(&self) -> Result<(), FieldError> {
-        let invalid = |field: &str, problem: String| FieldError::new(format!("spec.{field}"), problem);
-        let model: Result<ModelName, _> = self.model.parse();
-        model.map_err(|error| invalid("model", error.to_string()))?;
-
-        if let Some(version) = &self.version {
-            let version: Result<VersionRef, _> = version.parse();
-            version.map_err(|error| invalid("version", error.to_string()))?;
-        }
-
-        let from = self.from.all();
-        if from.is_empty() {
-            return Err(invalid("from", "names no file".to_owned()));
-        }
-
-        for (field, address) in from.iter().map(|address| ("from", address)).chain([("to", &self.to)]) {
-            locations::check(address).map_err(|problem| invalid(field, problem))?;
-            cron::check_placeholders(address).map_err(|problem| invalid(field, problem))?;
-        }
-
-        // Other words in braces are ordinary SQL, as in `tags @> '{vip}'`.
-        if self.placeholders == Some(true) {
-            for (field, sql) in self.sql_with_placeholders() {
-                cron::check_placeholders(sql).map_err(|problem| invalid(field, problem))?;
-            }
-        }
-
-        self.call_options().check().map_err(|(field, problem)| invalid(field, problem))?;
-        let to_topic = self.to.starts_with(locations::TOPIC);
-        if self.is_stream() || to_topic {
-            return self.check_stream(to_topic);
-        }
-
-        // The remaining checks are for batch jobs.
+    /// Checks the input and output of a batch job. `from` has its sources.
+    fn check_batch(&self, from: &[String]) -> Result<(), FieldError> {
         self.check_logging()?;
         self.check_columns()?;
         let reads_database = from.iter().any(|address| address.starts_with(locations::DATABASE));
@@ -616,7 +540,10 @@ impl Kind for Job {
         if let Some((field, _)) = stream_fields.iter().find(|(_, is_specified)| *is_specified) {
             return Err(invalid(field, "is for topics, as in from: kafka://HOST:PORT/TOPIC".to_owned()));
         }
+        Ok(())
+    }
 
+    fn check_schedule(&self) -> Result<(), FieldError> {
         if let Some(zone) = &self.time_zone {
             schedule::check_zone("spec.timeZone", zone)?;
         }
@@ -636,6 +563,90 @@ impl Kind for Job {
             }
         }
         Ok(())
+    }
+
+    /// Checks the names that a batch job gives to the columns it writes.
+    fn check_columns(&self) -> Result<(), FieldError> {
+        if self.outputs.as_ref().is_some_and(BTreeMap::is_empty) {
+            return Err(FieldError::new("spec.outputs", "must name an output, as in `risk: score`"));
+        }
+
+        let outputs = self.outputs.iter().flat_map(BTreeMap::keys).map(|name| ("outputs", Some(name)));
+        let others =
+            [("versionColumn", self.version_column.as_ref()), ("timeColumn", self.time_column.as_ref())];
+        let mut taken = BTreeSet::from_iter(self.keep.iter().flatten().map(|name| name.to_lowercase()));
+        for (field, name) in outputs.chain(others) {
+            if let Some(name) = name.filter(|name| name.is_empty() || !taken.insert(name.to_lowercase())) {
+                let problem = format!("names the column '{name}', but each column needs a name of its own");
+                return Err(FieldError::new(format!("spec.{field}"), problem));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the fields that refer to the logged rows of a batch job.
+    fn check_logging(&self) -> Result<(), FieldError> {
+        let invalid = |field: &str, problem: &str| Err(FieldError::new(format!("spec.{field}"), problem));
+        let is_replayed = self.replay_for_gates == Some(true);
+        if is_replayed && !self.is_captured() {
+            return invalid("replayForGates", "needs `capture: true`, because gates replay the logged rows");
+        }
+        if self.event_time.is_some() && !self.is_captured() {
+            return invalid("eventTime", "needs `capture: true`, because it is the time of the logged rows");
+        }
+        if is_replayed && self.version.is_some() {
+            return invalid(
+                "replayForGates",
+                "cannot be set with `version`, because no rollout changes that",
+            );
+        }
+        Ok(())
+    }
+}
+
+fn invalid(field: &str, problem: String) -> FieldError {
+    FieldError::new(format!("spec.{field}"), problem)
+}
+
+impl Kind for Job {
+    const NAME: &'static str = "Job";
+    const PLURAL: &'static str = "jobs";
+    const HAS_FINALIZER: bool = true;
+
+    fn check(&self) -> Result<(), FieldError> {
+        let model: Result<ModelName, _> = self.model.parse();
+        model.map_err(|error| invalid("model", error.to_string()))?;
+
+        if let Some(version) = &self.version {
+            let version: Result<VersionRef, _> = version.parse();
+            version.map_err(|error| invalid("version", error.to_string()))?;
+        }
+
+        let from = self.from.all();
+        if from.is_empty() {
+            return Err(invalid("from", "names no file".to_owned()));
+        }
+
+        for (field, address) in from.iter().map(|address| ("from", address)).chain([("to", &self.to)]) {
+            locations::check(address).map_err(|problem| invalid(field, problem))?;
+            cron::check_placeholders(address).map_err(|problem| invalid(field, problem))?;
+        }
+
+        // Other words in braces are ordinary SQL, as in `tags @> '{vip}'`.
+        if self.placeholders == Some(true) {
+            for (field, sql) in self.sql_with_placeholders() {
+                cron::check_placeholders(sql).map_err(|problem| invalid(field, problem))?;
+            }
+        }
+
+        self.call_options().check().map_err(|(field, problem)| invalid(field, problem))?;
+        let to_topic = self.to.starts_with(locations::TOPIC);
+        if self.is_stream() || to_topic {
+            return self.check_stream(to_topic);
+        }
+
+        self.check_batch(&from)?;
+        self.check_schedule()
     }
 
     fn needs(&self) -> FeatureLevel {

@@ -77,101 +77,14 @@ impl Inference {
         config: InferenceConfig,
         registry: &prometheus::Registry,
     ) -> Result<Self, InferError> {
-        let internal = |error: prometheus::Error| InferError::Internal(format!("metrics: {error}"));
-        let metrics = Arc::new(RequestMetrics::register(registry).map_err(internal)?);
+        let metrics = Arc::new(RequestMetrics::register(registry).map_err(metrics_error)?);
         let queues = QueueDefaults { max_requests: config.max_queue, max_time: config.max_queue_time };
-        let response_bytes_max = budget_bytes(config.max_request_bytes_in_flight);
-        runtime.response_bytes_max = response_bytes_max;
+        runtime.response_bytes_max = budget_bytes(config.max_request_bytes_in_flight);
 
         // A panic of a vital part is fatal for the node.
         let vital = Some(cluster.vital("the supervisor of all loaded versions"));
         let host = VersionHost::start_with(runtime, registry, queues, config.data_plane_cores, vital).await?;
-        let consensus = cluster.consensus.clone();
-        let peers = cluster.peers.clone();
-        let this_node = consensus.node_id();
-        let routing = Arc::new(RoutingFeed::new(&consensus.applied()));
-        let board = Arc::new(ReadinessBoard::new(this_node));
-        let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let records = Arc::new(DecisionRing::new(config.decision_records.records, threads));
-        let local: Arc<LocalVersions> = Arc::default();
-
-        let forwarder = Forwarder {
-            this_node,
-            peers: peers.clone(),
-            direct_pool: Arc::new(DirectPool::new(peers.clone(), config.data_plane_cores)),
-            board: Arc::clone(&board),
-            max_run_time: config.max_run_time,
-            outcomes: metrics.forwarded.clone(),
-            by_transport: metrics.forwards_by_transport.clone(),
-        };
-
-        let memory_pressure = Arc::new(MemoryPressure::default());
-        let reports =
-            assemble_reports(cluster, &config, &local, &routing, &board, &memory_pressure, registry)
-                .map_err(internal)?;
-        let signature_mismatches = Arc::new(SignatureMismatches::register(registry).map_err(internal)?);
-        let reported = Arc::clone(&signature_mismatches);
-        reports.add_section(move |report| report.unlogged_fields.extend(reported.recent()));
-        let input_health = Arc::new(InputHealth::new());
-        let reported = Arc::clone(&input_health);
-        reports.add_section(move |report| report.bad_data = reported.findings());
-
-        let inference_logger = Arc::new(InferenceLogger::default());
-        let shadow_deps = ShadowDeps {
-            inference_logger: Arc::clone(&inference_logger),
-            recorder: Arc::clone(&reports.traffic.shadows),
-            local: Arc::clone(&local),
-            routing: Arc::clone(&routing),
-            forwarder: forwarder.clone(),
-            cores: config.data_plane_cores,
-        };
-        let shadowing = Shadowing::start(config.shadow, shadow_deps, registry)?;
-
-        let leases = Arc::new(LeaseManager::new(LeaseDeps {
-            consensus: consensus.clone(),
-            peers,
-            board: Arc::clone(&board),
-            routing: Arc::clone(&routing),
-        }));
-
-        let inner = InferenceInner {
-            this_node,
-            consensus: consensus.clone(),
-            admission: Arc::new(Admission::new(
-                metrics.in_flight.clone(),
-                config.max_request_bytes_in_flight,
-                host.refused_for_memory().clone(),
-            )),
-            response_budget: ResponseBudget::new(response_bytes_max, host.refused_for_memory().clone()),
-            host,
-            decisions: DecisionIds::new(this_node, consensus.boot()),
-            recent_decisions: RecentDecisions::new(config.decision_records, Arc::clone(&records) as _),
-            records,
-            signature_mismatches,
-            input_health,
-            served_lists: ServedLists::register(registry).map_err(internal)?,
-            local,
-            forwarder,
-            overflow: Overflow::default(),
-            reports,
-            leases,
-            shadowing,
-            inference_logger,
-            explaining: Arc::default(),
-            feature_stores: Arc::default(),
-            error_texts: ErrorTexts::default(),
-            routing,
-            board,
-            usage: Arc::default(),
-            memory_pressure,
-            metrics,
-            config,
-            waiters: Semaphore::new(WAITERS_MAX),
-            catching_up: Arc::new(CatchUpState::new(cluster.data_dir())),
-            over_budget: OverBudgetFile::new(cluster.data_dir()),
-            node_ready: Mutex::default(),
-            tasks: TaskSupervisor::default(),
-        };
+        let inner = InferenceInner::new(host, cluster, config, metrics, registry)?;
 
         if !peer_service.attach(inner.peer_backend(cluster)) {
             return Err(InferError::Internal("the peer service already belongs to another inference".into()));
@@ -370,6 +283,86 @@ impl Inference {
 }
 
 impl InferenceInner {
+    fn new(
+        host: VersionHost,
+        cluster: &ClusterNode,
+        config: InferenceConfig,
+        metrics: Arc<RequestMetrics>,
+        registry: &prometheus::Registry,
+    ) -> Result<Self, InferError> {
+        let consensus = cluster.consensus.clone();
+        let this_node = consensus.node_id();
+        let routing = Arc::new(RoutingFeed::new(&consensus.applied()));
+        let board = Arc::new(ReadinessBoard::new(this_node));
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        let records = Arc::new(DecisionRing::new(config.decision_records.records, threads));
+        let local: Arc<LocalVersions> = Arc::default();
+        let forwarder = new_forwarder(cluster, &config, &board, &metrics);
+
+        let memory_pressure = Arc::new(MemoryPressure::default());
+        let reports =
+            assemble_reports(cluster, &config, &local, &routing, &board, &memory_pressure, registry)
+                .map_err(metrics_error)?;
+        let signature_mismatches = Arc::new(SignatureMismatches::register(registry).map_err(metrics_error)?);
+        let input_health = Arc::new(InputHealth::new());
+        report_bad_requests(&reports, Arc::clone(&signature_mismatches), Arc::clone(&input_health));
+
+        let inference_logger = Arc::new(InferenceLogger::default());
+        let shadow_deps = ShadowDeps {
+            inference_logger: Arc::clone(&inference_logger),
+            recorder: Arc::clone(&reports.traffic.shadows),
+            local: Arc::clone(&local),
+            routing: Arc::clone(&routing),
+            forwarder: forwarder.clone(),
+            cores: config.data_plane_cores,
+        };
+        let shadowing = Shadowing::start(config.shadow, shadow_deps, registry)?;
+
+        let leases = Arc::new(LeaseManager::new(LeaseDeps {
+            consensus: consensus.clone(),
+            peers: cluster.peers.clone(),
+            board: Arc::clone(&board),
+            routing: Arc::clone(&routing),
+        }));
+
+        let bytes_max = config.max_request_bytes_in_flight;
+        let refused = host.refused_for_memory().clone();
+        Ok(Self {
+            this_node,
+            consensus: consensus.clone(),
+            admission: Arc::new(Admission::new(metrics.in_flight.clone(), bytes_max, refused.clone())),
+            response_budget: ResponseBudget::new(budget_bytes(bytes_max), refused),
+            host,
+            decisions: DecisionIds::new(this_node, consensus.boot()),
+            recent_decisions: RecentDecisions::new(config.decision_records, Arc::clone(&records) as _),
+            records,
+            signature_mismatches,
+            input_health,
+            served_lists: ServedLists::register(registry).map_err(metrics_error)?,
+            local,
+            forwarder,
+            overflow: Overflow::default(),
+            reports,
+            leases,
+            shadowing,
+            inference_logger,
+            explaining: Arc::default(),
+            feature_stores: Arc::default(),
+            error_texts: ErrorTexts::default(),
+            routing,
+            board,
+            usage: Arc::default(),
+            memory_pressure,
+            metrics,
+            config,
+            waiters: Semaphore::new(WAITERS_MAX),
+            catching_up: Arc::new(CatchUpState::new(cluster.data_dir())),
+            over_budget: OverBudgetFile::new(cluster.data_dir()),
+            node_ready: Mutex::default(),
+            tasks: TaskSupervisor::default(),
+        })
+    }
+
     fn start_tasks(&self, cluster: &ClusterNode) {
         let consensus = self.consensus.clone();
         let routing = Arc::clone(&self.routing);
@@ -488,6 +481,36 @@ fn assemble_reports(
         }
     });
     Ok(reports)
+}
+
+fn report_bad_requests(
+    reports: &NodeReports,
+    mismatches: Arc<SignatureMismatches>,
+    input_health: Arc<InputHealth>,
+) {
+    reports.add_section(move |report| report.unlogged_fields.extend(mismatches.recent()));
+    reports.add_section(move |report| report.bad_data = input_health.findings());
+}
+
+fn new_forwarder(
+    cluster: &ClusterNode,
+    config: &InferenceConfig,
+    board: &Arc<ReadinessBoard>,
+    metrics: &RequestMetrics,
+) -> Forwarder {
+    Forwarder {
+        this_node: cluster.consensus.node_id(),
+        peers: cluster.peers.clone(),
+        direct_pool: Arc::new(DirectPool::new(cluster.peers.clone(), config.data_plane_cores)),
+        board: Arc::clone(board),
+        max_run_time: config.max_run_time,
+        outcomes: metrics.forwarded.clone(),
+        by_transport: metrics.forwards_by_transport.clone(),
+    }
+}
+
+fn metrics_error(error: prometheus::Error) -> InferError {
+    InferError::Internal(format!("metrics: {error}"))
 }
 
 fn queue_times(local: &Arc<LocalVersions>) -> QueueTimes {

@@ -24,7 +24,7 @@ use crate::remote::RemoteLink;
 use crate::runs::trial::{self, TrialResult};
 use crate::sessions::session::ModelSession;
 use crate::sessions::session_options::SessionOptions;
-use crate::{EngineContext, LoadError};
+use crate::{EngineContext, LoadError, Notes};
 
 /// If a model has more inputs with defaults than this, they are its weights.
 const DEFAULT_INPUTS_MAX: usize = 64;
@@ -36,7 +36,7 @@ pub struct Inspection {
     pub signature: Signature,
     /// Warnings for the user, such as why batching is off or unconfirmed, and which settings have no effect.
     pub notice: Option<String>,
-    /// See [`crate::Notes::speed_note`].
+    /// See [`Notes::speed_note`].
     pub speed_note: Option<String>,
     /// The memory of the model's process; `None` if it runs in the node.
     pub process_bytes: Option<u64>,
@@ -117,69 +117,98 @@ pub(crate) fn read(
     let mut notices = vec![unused_settings::notice(settings, signature.batchable), unused_names];
     let mut notes = session.notes().clone();
     notices.extend(notes.faults.iter().cloned().map(Some));
-
-    if settings.max_memory_bytes.is_some() && !session.has_process() {
-        let is_loaded_by_python = needs_python && session.compilation().is_some();
-        notices.push(Some(if is_loaded_by_python {
-            "maxMemory limits only the Python process that loads the model for the native engine".to_owned()
-        } else {
-            "maxMemory has no effect, because the native engine starts no process".to_owned()
-        }));
-    }
+    notices.push(memory_notice(&session, settings, needs_python).map(str::to_owned));
 
     if signature.batchable {
-        // Decide on batching. Rows that are declared independent are trusted, unless the trial clearly refutes that.
-        let is_refuted = finding.influence == RowInfluence::Gross;
-        let is_trusted = session.has_independent_rows() && !is_refuted;
-        let influence = if is_trusted { RowInfluence::Absent } else { finding.influence };
-        let (batchable, notice) = influence.batching_verdict(settings);
-        signature.batchable = batchable;
-        if !is_refuted && declared_batching::notice(session.may_mix_rows(), settings).is_some() {
-            let is_code = matches!(PythonModelFormat::new(path), Ok(Some(PythonModelFormat::Code)));
-            notes.speed.push(declared_batching::advice(is_code, session.is_stateless_process()).to_owned());
-        } else if declared_batching::declared_rows(settings).is_some_and(|rows| rows > 1) {
-            notices.push(notice);
-        } else if !is_refuted {
-            notes.speed.extend(notice);
-        }
+        signature.batchable = decide_batching(&session, path, settings, &finding, &mut notices, &mut notes);
     }
 
     golden::try_on(runtime, &mut session, &signature, path)?;
     if runtime.registered().is_none() {
-        if session.is_compiled() || session.has_process() {
-            native::check_native_load(path, &signature)?;
-        }
-        let gpu_options = GpuOptions::read(path)?;
-        notices.push(gpu_options.check_shapes(&signature, settings)?);
-        let is_on_cpu = session.is_compiled() && needs_python;
-        notices.push((is_on_cpu && !gpu_options.is_empty()).then(|| WITHOUT_EFFECT.to_owned()));
+        notices.extend(check_pushed(&session, path, settings, &signature, needs_python)?);
     }
 
     let notices: Vec<String> = notices.into_iter().flatten().collect();
     let notice = (!notices.is_empty()).then(|| notices.join("; "));
-    let process_bytes = session.process_bytes();
-    let native_bytes = session.native_bytes();
 
     // A compiled file names the packages of the machine that compiled it, and needs none.
     let packages = if needs_python { session.environment().map(str::to_owned) } else { None };
-    Ok((
-        Inspection {
-            signature: signature.listed().into_owned(),
-            notice,
-            speed_note: notes.speed_note(),
-            process_bytes,
-            native_bytes,
-            packages,
-            is_remote: false,
-            is_detector: session.is_detector(),
-            contract: None,
-            json_outputs: session.json_outputs(),
-            stated_order,
-            input_forms: InputForms { times: session.input_rules().zones, takes_sent: false },
-            classes: classes_of(runtime, &session, path)?,
-        },
-        session,
-    ))
+    let inspection = Inspection {
+        signature: signature.listed().into_owned(),
+        notice,
+        speed_note: notes.speed_note(),
+        process_bytes: session.process_bytes(),
+        native_bytes: session.native_bytes(),
+        packages,
+        is_remote: false,
+        is_detector: session.is_detector(),
+        contract: None,
+        json_outputs: session.json_outputs(),
+        stated_order,
+        input_forms: InputForms { times: session.input_rules().zones, takes_sent: false },
+        classes: classes_of(runtime, &session, path)?,
+    };
+    Ok((inspection, session))
+}
+
+/// Says what `maxMemory` does not limit, if it is set for a model without a process.
+fn memory_notice(
+    session: &ModelSession,
+    settings: &VersionSettings,
+    needs_python: bool,
+) -> Option<&'static str> {
+    if settings.max_memory_bytes.is_none() || session.has_process() {
+        return None;
+    }
+    let is_loaded_by_python = needs_python && session.compilation().is_some();
+    Some(if is_loaded_by_python {
+        "maxMemory limits only the Python process that loads the model for the native engine"
+    } else {
+        "maxMemory has no effect, because the native engine starts no process"
+    })
+}
+
+/// Returns whether rows are batched. Rows that are declared independent are trusted, unless the trial clearly refutes
+/// that.
+fn decide_batching(
+    session: &ModelSession,
+    path: &Path,
+    settings: &VersionSettings,
+    finding: &TrialResult,
+    notices: &mut Vec<Option<String>>,
+    notes: &mut Notes,
+) -> bool {
+    let is_refuted = finding.influence == RowInfluence::Gross;
+    let is_trusted = session.has_independent_rows() && !is_refuted;
+    let influence = if is_trusted { RowInfluence::Absent } else { finding.influence };
+    let (batchable, notice) = influence.batching_verdict(settings);
+    if !is_refuted && declared_batching::notice(session.may_mix_rows(), settings).is_some() {
+        let is_code = matches!(PythonModelFormat::new(path), Ok(Some(PythonModelFormat::Code)));
+        notes.speed.push(declared_batching::advice(is_code, session.is_stateless_process()).to_owned());
+    } else if declared_batching::declared_rows(settings).is_some_and(|rows| rows > 1) {
+        notices.push(notice);
+    } else if !is_refuted {
+        notes.speed.extend(notice);
+    }
+    batchable
+}
+
+/// Runs the checks that only a push needs, and returns their notices.
+fn check_pushed(
+    session: &ModelSession,
+    path: &Path,
+    settings: &VersionSettings,
+    signature: &Signature,
+    needs_python: bool,
+) -> Result<[Option<String>; 2], LoadError> {
+    if session.is_compiled() || session.has_process() {
+        native::check_native_load(path, signature)?;
+    }
+
+    let gpu_options = GpuOptions::read(path)?;
+    let shapes_notice = gpu_options.check_shapes(signature, settings)?;
+    let is_on_cpu = session.is_compiled() && needs_python;
+    Ok([shapes_notice, (is_on_cpu && !gpu_options.is_empty()).then(|| WITHOUT_EFFECT.to_owned())])
 }
 
 /// Inspects a model whose declaration is complete without trials.

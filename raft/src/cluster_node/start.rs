@@ -67,11 +67,7 @@ pub(super) async fn start(
 ) -> Result<ClusterNode, StartError> {
     let timing = raft_timing(&config);
     let raft_config = openraft_config(&timing).map_err(|error| StartError::Refused(error.to_string()))?;
-    if let Some(backup) = &config.restore {
-        restore::restore(backup, &config, log_options.clone()).await?;
-    }
-    restore::check_finished(&config.data_dir)?;
-    let storage = Storage::open(&config, log_options).await?;
+    let storage = open_storage(&config, log_options).await?;
     let role = storage.identity.role(storage.log.store.marker())?;
 
     let watchdog = Watchdog::new();
@@ -82,14 +78,7 @@ pub(super) async fn start(
     on_listening();
 
     let membership = enter_cluster(&config, &storage, role).await?;
-    let identity = PeerIdentity { cluster_id: membership.cluster_id, node_id: membership.node_id };
-    tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, entry = ?membership.entry, "starting as a member of the cluster");
-    let gossip = Arc::new(start_gossip(&config, &storage, &membership));
-    let peers = Peers::new(identity, config.tls.clone(), gossip.live(), storage.applied.watch());
-    for (member, address) in &membership.members {
-        peers.learn_address(*member, address);
-    }
-    let _ = own_identity.set(identity);
+    let (gossip, peers) = connect_to_peers(&config, &storage, &membership, &own_identity);
 
     let Storage {
         data_dir,
@@ -107,20 +96,9 @@ pub(super) async fn start(
     let raft =
         start_raft(raft_config, timing, &peers, &acknowledged, &lost_quorum, &log.store, state_machine)
             .await?;
-    let contact = LeaderContact::default();
+    let boot = identity_store.current().boot;
+    let (consensus, contact) = new_consensus(&raft, &peers, applied, timing, boot, lost_quorum, &watchdog);
     let stale_disk = StaleDiskState::default();
-    let status =
-        raft_status::follow(&raft, contact.clone(), lost_quorum, applied.clone(), timing.lease(), &watchdog);
-    let consensus = Consensus::new(Core {
-        raft: raft.clone(),
-        identity,
-        boot: identity_store.current().boot,
-        applied,
-        status,
-        peers: peers.clone(),
-        timing,
-        in_flight: Semaphore::new(PROPOSALS_IN_FLIGHT_MAX),
-    });
     let health =
         HealthMonitor::new(consensus.clone(), &config.data_dir, config.durability).map_err(other_error)?;
     raft_service.begin(ServiceDeps {
@@ -162,6 +140,18 @@ pub(super) async fn start(
     Ok(node)
 }
 
+/// Restores a backup first, if the configuration names one.
+async fn open_storage(
+    config: &ClusterNodeConfig,
+    log_options: LogStoreOptions,
+) -> Result<Storage, StartError> {
+    if let Some(backup) = &config.restore {
+        restore::restore(backup, config, log_options.clone()).await?;
+    }
+    restore::check_finished(&config.data_dir)?;
+    Storage::open(config, log_options).await
+}
+
 /// Starts the server on the peer port.
 fn listen(
     config: &ClusterNodeConfig,
@@ -186,6 +176,24 @@ fn listen(
     let server = PeerServer::start(listener, services, acceptor, own_identity.clone(), watchdog)
         .map_err(other_error)?;
     Ok((membership_service, server))
+}
+
+/// Starts gossip, and lets the peer port accept the members of this cluster.
+fn connect_to_peers(
+    config: &ClusterNodeConfig,
+    storage: &Storage,
+    membership: &Membership,
+    own_identity: &OwnIdentity,
+) -> (Arc<Gossip>, Peers) {
+    let identity = PeerIdentity { cluster_id: membership.cluster_id, node_id: membership.node_id };
+    tracing::info!(cluster = %membership.cluster_id, node = %membership.node_id, entry = ?membership.entry, "starting as a member of the cluster");
+    let gossip = Arc::new(start_gossip(config, storage, membership));
+    let peers = Peers::new(identity, config.tls.clone(), gossip.live(), storage.applied.watch());
+    for (member, address) in &membership.members {
+        peers.learn_address(*member, address);
+    }
+    let _ = own_identity.set(identity);
+    (gossip, peers)
 }
 
 async fn start_raft(
@@ -213,6 +221,32 @@ async fn start_raft(
                  without a quorum of other nodes, restore a backup"
             ))
         })
+}
+
+/// Also starts to follow the status of Raft. Contacts with the leader must be reported to the returned value.
+fn new_consensus(
+    raft: &RaftCore,
+    peers: &Peers,
+    applied: Applied,
+    timing: RaftTiming,
+    boot: u32,
+    lost_quorum: LostQuorum,
+    watchdog: &Watchdog,
+) -> (Consensus, LeaderContact) {
+    let contact = LeaderContact::default();
+    let status =
+        raft_status::follow(raft, contact.clone(), lost_quorum, applied.clone(), timing.lease(), watchdog);
+    let consensus = Consensus::new(Core {
+        raft: raft.clone(),
+        identity: peers.identity(),
+        boot,
+        applied,
+        status,
+        peers: peers.clone(),
+        timing,
+        in_flight: Semaphore::new(PROPOSALS_IN_FLIGHT_MAX),
+    });
+    (consensus, contact)
 }
 
 fn start_autopilot(

@@ -131,18 +131,10 @@ impl InferenceLog {
             return Err(InferenceLogError::Mistake(format!("no model '{model}' is known or was recorded")));
         }
 
-        // `matched.missing` lists the columns of the condition that no logged prediction has. That is certain only if
-        // every node was searched. With such a column, the matches cannot be trusted, as `typo IS NULL` matches every
-        // row, so no prediction is erased. But if the condition compares the column with ids, other stores may hold
-        // data under those ids, and that data is still erased.
-        let unknown_column = if problems.is_empty() { matched.missing.first().cloned() } else { None };
         let is_only_by_id = matched.requests.is_empty()
             && matched.missing.iter().all(|missing| matched.ids.iter().any(|(column, _)| column == missing));
-
-        if unknown_column.is_some() {
-            matched.requests.clear();
-            matched.ids.retain(|(column, _)| matched.missing.contains(column));
-        }
+        // A column is certainly unknown only if every node was searched.
+        let unknown_column = if problems.is_empty() { drop_untrusted_matches(&mut matched) } else { None };
 
         // The matches are the only way to the upstream rows, so they stay for another try. With a missing node, which
         // fails this command anyway, the other nodes are erased all the same.
@@ -158,50 +150,13 @@ impl InferenceLog {
             with_same_id.add(inner.find_everywhere(&mut members, model, &condition, &mut problems).await?);
         }
 
-        // The number of erased items for each kind of store, such as predictions or caches.
-        let mut counts = ErasedCounts::from_iter(Store::VARIANTS.iter().map(|store| (*store, 0)));
-        let everyone: Vec<NodeId> = members.iter().chain(problems.keys()).copied().collect();
-
-        // Dependent data, such as labels, is erased first, because it can only be found through the predictions.
-        // If a node is unreachable or fails, its erasure is stored and sent again later.
-        let erasures = Vec::from_iter(erased_rows::erasures(model, &matched, &with_same_id));
-        for erasure in &erasures {
-            for node in &everyone {
-                if members.contains(node) {
-                    match inner.erase_on(*node, erasure, &mut counts).await {
-                        Ok(()) => continue,
-                        Err(error) => drop(problems.insert(*node, still_has_rows(*node, &error))),
-                    }
-                }
-                inner.store_pending(&PendingErasure::new(*node, erasure))?;
-            }
-        }
-
-        // Then the predictions themselves are erased.
+        let erasures = erased_rows::erasures(model, &matched, &with_same_id);
         let predictions = unknown_column.is_none().then(|| Erasure {
             model: model.to_owned(),
             condition: Some(condition.clone()),
             ..Erasure::default()
         });
-        for node in &members {
-            if let Some(predictions) = &predictions
-                && let Err(error) = inner.erase_on(*node, predictions, &mut counts).await
-            {
-                problems.insert(*node, still_has_rows(*node, &error));
-            }
-        }
-
-        // Meanwhile, tables may have been copied from a node that still had the rows, so spare copies are deleted, and
-        // the erasure is repeated on the members that have others.
-        let all_erasures = Vec::from_iter(erasures.iter().chain(&predictions));
-        inner.erase_from_new_copies(&members, &all_erasures, &mut counts, &mut problems).await;
-
-        // A node that was missed may hold a copy of these predictions, and their own node may be gone when it returns.
-        for by_id in erasures.iter().filter_map(erased_rows::predictions) {
-            for node in problems.keys() {
-                inner.store_pending(&PendingErasure::new(*node, &by_id))?;
-            }
-        }
+        let mut counts = inner.erase_everywhere(&members, &erasures, predictions, &mut problems).await?;
 
         // With an unknown column, the command succeeds only if it named ids and some stored data had them. Otherwise
         // the column is reported as a mistake.
@@ -232,6 +187,16 @@ impl InferenceLog {
 
         Err(incomplete_error(&counts, problems))
     }
+}
+
+/// Returns a column of the condition that no logged prediction has. With such a column, the matches cannot be trusted,
+/// as `typo IS NULL` matches every row, so no prediction is erased. But if the condition compares the column with ids,
+/// other stores may hold data under those ids, and that data is still erased.
+fn drop_untrusted_matches(matched: &mut MatchedDecisions) -> Option<String> {
+    let unknown_column = matched.missing.first()?.clone();
+    matched.requests.clear();
+    matched.ids.retain(|(column, _)| matched.missing.contains(column));
+    Some(unknown_column)
 }
 
 fn lost_key_error(counts: &ErasedCounts, unsearched: &[(u64, i64, i64)]) -> Option<InferenceLogError> {
@@ -284,6 +249,56 @@ fn still_has_rows(node: NodeId, error: &InferenceLogError) -> String {
 }
 
 impl InferenceLogInner {
+    /// Carries out `erasures` and then `predictions` on all members. A node that fails is added to `problems`.
+    async fn erase_everywhere(
+        &self,
+        members: &[NodeId],
+        erasures: &[Erasure],
+        predictions: Option<Erasure>,
+        problems: &mut Problems,
+    ) -> Result<ErasedCounts, InferenceLogError> {
+        // The number of erased items for each kind of store, such as predictions or caches.
+        let mut counts = ErasedCounts::from_iter(Store::VARIANTS.iter().map(|store| (*store, 0)));
+        let everyone: Vec<NodeId> = members.iter().chain(problems.keys()).copied().collect();
+
+        // Dependent data, such as labels, is erased first, because it can only be found through the predictions.
+        // If a node is unreachable or fails, its erasure is stored and sent again later.
+        for erasure in erasures {
+            for node in &everyone {
+                if members.contains(node) {
+                    match self.erase_on(*node, erasure, &mut counts).await {
+                        Ok(()) => continue,
+                        Err(error) => drop(problems.insert(*node, still_has_rows(*node, &error))),
+                    }
+                }
+                self.store_pending(&PendingErasure::new(*node, erasure))?;
+            }
+        }
+
+        // Then the predictions themselves are erased.
+        for node in members {
+            if let Some(predictions) = &predictions
+                && let Err(error) = self.erase_on(*node, predictions, &mut counts).await
+            {
+                problems.insert(*node, still_has_rows(*node, &error));
+            }
+        }
+
+        // Meanwhile, tables may have been copied from a node that still had the rows, so spare copies are deleted, and
+        // the erasure is repeated on the members that have others.
+        let all_erasures = Vec::from_iter(erasures.iter().chain(&predictions));
+        self.erase_from_new_copies(members, &all_erasures, &mut counts, problems).await;
+
+        // A node that was missed may hold a copy of these predictions, and their own node may be gone when it returns.
+        for by_id in erasures.iter().filter_map(erased_rows::predictions) {
+            for node in problems.keys() {
+                self.store_pending(&PendingErasure::new(*node, &by_id))?;
+            }
+        }
+
+        Ok(counts)
+    }
+
     /// Searches all `nodes` for matching rows. A node that cannot be searched moves from `nodes` to `problems`.
     async fn find_everywhere(
         &self,

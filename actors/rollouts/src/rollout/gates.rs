@@ -116,96 +116,11 @@ pub fn judge(
     streaks: &Streaks,
 ) -> Vec<GateResult> {
     let candidates = tried_versions(rollout);
-    let rewards_are_rates = rollout.spec.reward().is_some_and(|reward| reward.kind == RewardKind::Conversion);
     let mut results = Vec::new();
     for (index, gate) in gates_of(rollout, stage).enumerate() {
         for version in &candidates {
-            let key = (index, *version);
-            let context = GateInput { rollout, model, stage, measures, version: *version };
-            let overall = context.judge(gate);
-            let has_few_requests = overall.samples < gate.min_samples.max(1);
-
-            let last_window = if has_window(&gate.test) { last_windows.get(&gate.window) } else { None };
-            let (judgement, span) = match last_window {
-                None => (overall, GateWindow::Stage),
-                Some(window) => {
-                    let recent = GateInput { measures: &window.measures, ..context }.judge(gate);
-                    choose_window(gate, recent, overall, window.partial_span)
-                }
-            };
-
-            // Too many rejections, or too much more NaN, replace the gate's own result.
-            let seen =
-                GateInput { measures: last_window.map_or(measures, |window| &window.measures), ..context };
-            let counted = if span == GateWindow::Window { seen } else { context };
-            let (excess, judgement, non_finite) =
-                match (seen.excess_rejections(gate), seen.excess_non_finite(gate)) {
-                    (Some(failure), _) => (Some(Excess::Rejections), failure, None),
-                    (None, Some((failure, affected))) => (Some(Excess::NonFinite), failure, Some(affected)),
-                    (None, None) => {
-                        (None, judgement, gate.test.error_limit().and_then(|_| counted.non_finite_errors()))
-                    }
-                };
-            let span = if excess.is_some() && last_window.is_some() { GateWindow::Window } else { span };
-
-            // Requests or the replay can fail a gate. The replay passes it only while there are few requests.
-            let fails_live = judgement.verdict == Verdict::Fail;
-            let replayed = context
-                .judge_replay(gate)
-                .filter(|replayed| !fails_live && (has_few_requests || replayed.verdict == Verdict::Fail));
-            let is_replayed = replayed.is_some();
-            let (mut judgement, span) = replayed.map_or((judgement, span), |it| (it, GateWindow::Stage));
-            let details = context.details(is_replayed);
-            let non_finite = if is_replayed {
-                gate.test.error_limit().and_then(|_| Affected::largest(&details?.non_finite))
-            } else {
-                non_finite
-            };
-            let notes = match (gate.test, details) {
-                (GateTest::Agreement { min }, Some(details)) => {
-                    let declared = model.versions.get(&rollout.stable()).and_then(|it| it.classes.as_deref());
-                    class_agreement::apply(
-                        &mut judgement,
-                        details,
-                        min.get(),
-                        &gate_requirements(gate),
-                        declared.unwrap_or_default(),
-                    )
-                }
-                (GateTest::SimilarOutputs, _) => Vec::from_iter(context.compare_outputs().1),
-                _ => Vec::new(),
-            };
-            let effect = if is_replayed {
-                GateEffect::Decides
-            } else {
-                context.effect(gate, has_few_requests && !fails_live)
-            };
-            let uses_earlier_traffic = !is_replayed && context.uses_earlier_traffic(&gate.test);
-
-            let before = streaks.get(&key).copied().unwrap_or_default();
-            let (_, settled) = hysteresis(&gate.test).after(before, &judgement.verdict);
-            let reason = rollout.verdict_of(gate).and_then(|(_, verdict)| verdict.reason);
-            let quality = context.quality_progress(gate);
-            let gate = gate.clone();
-            results.push(GateResult {
-                sees_only_successes: matches!(gate.test, GateTest::RewardDifference { .. })
-                    && measures.only_successes([rollout.stable(), *version]).is_some(),
-                key,
-                gate,
-                judgement,
-                settled,
-                span,
-                effect,
-                uses_earlier_traffic,
-                excess,
-                non_finite,
-                notes,
-                is_replayed,
-                stable: rollout.stable(),
-                rewards_are_rates,
-                quality,
-                reason,
-            });
+            let input = GateInput { rollout, model, stage, measures, version: *version };
+            results.push(input.result(index, gate, last_windows, streaks));
         }
     }
 
@@ -303,6 +218,111 @@ struct GateInput<'a> {
 }
 
 impl GateInput<'_> {
+    /// Evaluates the gate with this index. See [`judge`] for the other arguments.
+    fn result(
+        self,
+        index: usize,
+        gate: &Gate,
+        last_windows: &BTreeMap<Millis, LastWindow>,
+        streaks: &Streaks,
+    ) -> GateResult {
+        let Self { rollout, measures, version, .. } = self;
+        let overall = self.judge(gate);
+        let has_few_requests = overall.samples < gate.min_samples.max(1);
+
+        let last_window = if has_window(&gate.test) { last_windows.get(&gate.window) } else { None };
+        let (judgement, span) = match last_window {
+            None => (overall, GateWindow::Stage),
+            Some(window) => {
+                let recent = GateInput { measures: &window.measures, ..self }.judge(gate);
+                choose_window(gate, recent, overall, window.partial_span)
+            }
+        };
+
+        // Too many rejections, or too much more NaN, replace the gate's own result.
+        let seen = GateInput { measures: last_window.map_or(measures, |window| &window.measures), ..self };
+        let counted = if span == GateWindow::Window { seen } else { self };
+        let (excess, judgement, non_finite) =
+            match (seen.excess_rejections(gate), seen.excess_non_finite(gate)) {
+                (Some(failure), _) => (Some(Excess::Rejections), failure, None),
+                (None, Some((failure, affected))) => (Some(Excess::NonFinite), failure, Some(affected)),
+                (None, None) => {
+                    (None, judgement, gate.test.error_limit().and_then(|_| counted.non_finite_errors()))
+                }
+            };
+        let span = if excess.is_some() && last_window.is_some() { GateWindow::Window } else { span };
+
+        // Requests or the replay can fail a gate. The replay passes it only while there are few requests.
+        let fails_live = judgement.verdict == Verdict::Fail;
+        let replayed = self
+            .judge_replay(gate)
+            .filter(|replayed| !fails_live && (has_few_requests || replayed.verdict == Verdict::Fail));
+        let is_replayed = replayed.is_some();
+        let (mut judgement, span) = replayed.map_or((judgement, span), |it| (it, GateWindow::Stage));
+        let details = self.details(is_replayed);
+        let non_finite = if is_replayed {
+            gate.test.error_limit().and_then(|_| Affected::largest(&details?.non_finite))
+        } else {
+            non_finite
+        };
+        let notes = self.apply_details(gate, details, &mut judgement);
+        let effect = if is_replayed {
+            GateEffect::Decides
+        } else {
+            self.effect(gate, has_few_requests && !fails_live)
+        };
+        let uses_earlier_traffic = !is_replayed && self.uses_earlier_traffic(&gate.test);
+
+        let key = (index, version);
+        let before = streaks.get(&key).copied().unwrap_or_default();
+        let (_, settled) = hysteresis(&gate.test).after(before, &judgement.verdict);
+        let reason = rollout.verdict_of(gate).and_then(|(_, verdict)| verdict.reason);
+        let rewards_are_rates = rollout.spec.reward().is_some_and(|it| it.kind == RewardKind::Conversion);
+        GateResult {
+            sees_only_successes: matches!(gate.test, GateTest::RewardDifference { .. })
+                && measures.only_successes([rollout.stable(), version]).is_some(),
+            key,
+            gate: gate.clone(),
+            judgement,
+            settled,
+            span,
+            effect,
+            uses_earlier_traffic,
+            excess,
+            non_finite,
+            notes,
+            is_replayed,
+            stable: rollout.stable(),
+            rewards_are_rates,
+            quality: self.quality_progress(gate),
+            reason,
+        }
+    }
+
+    /// Returns the notes for the gate's line. The agreement of single classes may also change `judgement`.
+    fn apply_details(
+        &self,
+        gate: &Gate,
+        details: Option<&CopyDetails>,
+        judgement: &mut TestResult,
+    ) -> Vec<String> {
+        match (gate.test, details) {
+            (GateTest::Agreement { min }, Some(details)) => {
+                let declared =
+                    self.model.versions.get(&self.rollout.stable()).and_then(|it| it.classes.as_deref());
+                class_agreement::apply(
+                    judgement,
+                    details,
+                    min.get(),
+                    &gate_requirements(gate),
+                    declared.unwrap_or_default(),
+                )
+            }
+            (GateTest::SimilarOutputs, _) => Vec::from_iter(self.compare_outputs().1),
+            _ => Vec::new(),
+        }
+    }
+
     /// Effect of the gate in this stage. If the stable version gets no traffic any more, its earlier traffic
     /// is compared, provided that it has enough samples. Otherwise the gate is idle, because it would wait forever.
     fn effect(&self, gate: &Gate, has_few_requests: bool) -> GateEffect {

@@ -422,21 +422,48 @@ impl<'a> FillState<'a> {
             }
         }
 
-        if lookup.upstream.is_some() && wanted.sent.is_none() {
+        counts.defaults += defaulted.len() as u64;
+        self.record_defaults(task, wanted, &defaulted, rows.len(), has_failed, tally);
+        self.append(request, lookup, wanted, column);
+        Ok(())
+    }
+
+    /// Records which of an input's `rows` got their default. `has_failed` is set if an outage is the reason for any.
+    fn record_defaults<'t>(
+        &mut self,
+        task: &'t Task<'a>,
+        wanted: &MissingInput<'a>,
+        defaulted: &[usize],
+        rows: usize,
+        has_failed: bool,
+        tally: &mut Tally<'t>,
+    ) {
+        let BoundInput { name, default, defaults_to_missing, .. } = wanted.binding;
+        if task.lookup.upstream.is_some() && wanted.sent.is_none() {
             let streaks = &self.routed.model.default_streaks;
-            tally.add_upstream(streaks, name, defaulted.len() as u64, defaulted.len() < rows.len());
+            tally.add_upstream(streaks, name, defaulted.len() as u64, defaulted.len() < rows);
         }
         if has_failed {
             self.withhold_from_shadows(name, true);
         } else if (default.is_some() || *defaults_to_missing) && wanted.sent.is_none() {
-            tally.add_defaults(task, wanted.index, defaulted.len() as u64, defaulted.len() < rows.len());
+            tally.add_defaults(task, wanted.index, defaulted.len() as u64, defaulted.len() < rows);
         }
 
-        counts.defaults += defaulted.len() as u64;
-        self.defaults.add(name, &defaulted, rows.len());
+        self.defaults.add(name, defaulted, rows);
         if !defaulted.is_empty() && takes(&self.routed.model.schema, &self.routed.version.version, name) {
-            self.own_defaults.add(name, &defaulted, rows.len());
+            self.own_defaults.add(name, defaulted, rows);
         }
+    }
+
+    /// Adds a finished input to the request, in place of the one that the caller has sent with gaps.
+    fn append(
+        &mut self,
+        request: &mut ModelInferRequest,
+        lookup: &BoundLookup,
+        wanted: &MissingInput<'_>,
+        column: InputBuilder<'_>,
+    ) {
+        let name = &wanted.binding.name;
         self.added_bytes += column.bytes();
         let (shape, contents) = column.finish();
         let mut parameters = gap_parameters(&contents, wanted.data_type);
@@ -457,7 +484,6 @@ impl<'a> FillState<'a> {
                 request.raw_input_contents.swap_remove(sent);
             }
         }
-        Ok(())
     }
 
     /// Handles an input that cannot be supplied. Shadows that take it are skipped. If the chosen version takes it, the

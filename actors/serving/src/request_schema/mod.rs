@@ -270,7 +270,37 @@ impl RequestSchema {
             schema.number_types = fitting::number_types(versions.iter().map(|(_, version)| *version));
         }
 
-        // Merge the inputs of all versions into fields. The first version that takes a field sets its type and shape.
+        schema.merge_inputs(versions, main, &adapters, &declared);
+
+        // If the main version has replaced a remote service, callers still use the service's name for its input.
+        if let Some(binding) = adapters.get(&main.ordinal).and_then(Adapter::renaming)
+            && let Some(index) = schema.position(&binding.service_name)
+        {
+            schema.fields[index].presence = Presence::Expected;
+        }
+
+        schema.has_bound_inputs = adapters.values().any(|adapter| adapter.renaming().is_some());
+        schema.adapters = adapters;
+        let others = versions.iter().filter(|(role, _)| *role > Role::Idle).map(|(_, version)| *version);
+        schema.main = MainInputs::new(main, &schema, others, &declared);
+        schema.declare(declared);
+        schema.build_indexes();
+        schema.takes_sent = !schema.has_lookups
+            && versions.iter().any(|(role, version)| *role > Role::Idle && version.input_forms.takes_sent);
+        if schema.versions_differ {
+            schema.join_spellings(versions);
+        }
+        schema
+    }
+
+    /// Merges the inputs of all versions into fields. The first version that takes a field sets its type and shape.
+    fn merge_inputs(
+        &mut self,
+        versions: &[(Role, &Version)],
+        main: &Version,
+        adapters: &BTreeMap<Ordinal, Adapter>,
+        declared: &DeclaredFields,
+    ) {
         // `needed_by` counts the answering versions that need each input. If all of them do, it is required.
         let mut needed_by: HashMap<String, usize> = HashMap::new();
         for (role, version) in versions {
@@ -278,13 +308,13 @@ impl RequestSchema {
                 continue;
             }
 
-            for input in schema.inputs_by_column(version) {
+            for input in self.inputs_by_column(version) {
                 // A pass-through field or a key keeps the type that callers send, whatever an idle version takes.
                 if *role == Role::Idle && declared.names(&input.name) {
                     continue;
                 }
 
-                let field = schema.field_or_new(&input.name);
+                let field = self.field_or_new(&input.name);
                 if !field.is_input() {
                     field.data_type = Some(input.data_type);
                     field.shape = input.shape;
@@ -309,29 +339,9 @@ impl RequestSchema {
         }
 
         let answering = versions.iter().filter(|(role, _)| *role >= Role::ByRule).count();
-        for field in schema.fields.iter_mut().filter(|field| needed_by.get(&field.name) == Some(&answering)) {
+        for field in self.fields.iter_mut().filter(|field| needed_by.get(&field.name) == Some(&answering)) {
             field.presence = Presence::Required;
         }
-
-        // If the main version has replaced a remote service, callers still use the service's name for its input.
-        if let Some(binding) = adapters.get(&main.ordinal).and_then(Adapter::renaming)
-            && let Some(index) = schema.position(&binding.service_name)
-        {
-            schema.fields[index].presence = Presence::Expected;
-        }
-
-        schema.has_bound_inputs = adapters.values().any(|adapter| adapter.renaming().is_some());
-        schema.adapters = adapters;
-        let others = versions.iter().filter(|(role, _)| *role > Role::Idle).map(|(_, version)| *version);
-        schema.main = MainInputs::new(main, &schema, others, &declared);
-        schema.declare(declared);
-        schema.build_indexes();
-        schema.takes_sent = !schema.has_lookups
-            && versions.iter().any(|(role, version)| *role > Role::Idle && version.input_forms.takes_sent);
-        if schema.versions_differ {
-            schema.join_spellings(versions);
-        }
-        schema
     }
 
     /// The matrices whose names apply to the requests for a version.

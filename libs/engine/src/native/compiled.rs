@@ -201,21 +201,52 @@ pub(super) fn compile(
         return Err(format!("it has a `{name}` that only Python computes"));
     }
 
-    let wanted = scores::with_all_scores(&declared, session.input_rules());
-
     // Compare the engines.
+    let wanted = scores::with_all_scores(&declared, session.input_rules());
     let mut skipped_rows = 0;
     let further = while_time_remains(further, &mut skipped_rows);
+    let requests = accepted.into_iter().chain(refused).chain(further);
+    let requests = requests.map(|request| Arc::new(CheckedRequest { wanted: wanted.clone(), ..request }));
+    let engines = Engines { python, session: &mut session, file: &file, read: &read };
+    if let Some(reason) = disagreement(engines, requests, generated_requests, comparison, stop) {
+        return Err(reason);
+    }
+    if skipped_rows == 0 {
+        return Ok(session);
+    }
+
+    // The file records how many rows were compared, so write it again with the lower count.
+    open(file_for(test_rows.saturating_sub(skipped_rows.try_into().unwrap_or(u16::MAX))))
+}
+
+/// One model in both engines.
+struct Engines<'a> {
+    python: &'a mut PythonSession,
+    session: &'a mut TreeSession,
+    /// The compiled file from which `session` was opened.
+    file: &'a Bytes,
+    read: &'a PlanFile,
+}
+
+/// Runs the requests on both engines, and describes the first difference that rounding does not explain. The native
+/// engine must accept the first `generated_requests` of them.
+fn disagreement(
+    engines: Engines<'_>,
+    requests: impl Iterator<Item = Arc<CheckedRequest>>,
+    generated_requests: usize,
+    comparison: Comparison,
+    stop: &RunStop,
+) -> Option<String> {
+    let Engines { python, session, file, read } = engines;
     let mut near_scores = None;
     let mut rounding_mismatches = 0;
     let mut compared_rows = 0;
-    for (index, request) in accepted.into_iter().chain(refused).chain(further).enumerate() {
-        let request = Arc::new(CheckedRequest { wanted: wanted.clone(), ..request });
+    for (index, request) in requests.enumerate() {
         session.fill(std::slice::from_ref(&request));
         let found = session.run(stop);
         if found.is_err() && index < generated_requests {
             // These rows were generated to be accepted. If both engines refused them, no prediction would be compared.
-            return Err("no test rows can be made for it".to_owned());
+            return Some("no test rows can be made for it".to_owned());
         }
         if request.rows == 1 && found.as_ref().is_err_and(|error| is_plan_limitation(&read.plan, error)) {
             continue;
@@ -226,28 +257,22 @@ pub(super) fn compile(
 
         compared_rows += request.rows;
         let expected = python.try_rows(&request, stop);
-        if let Some(difference) = difference(&session, &found, &expected, comparison) {
-            let excused = if own_code.is_some()
+        if let Some(difference) = difference(session, &found, &expected, comparison) {
+            let excused = if read.plan.own_code.is_some()
                 && let Ok(expected) = expected
             {
-                let near = near_scores.get_or_insert_with(|| NearScores::new(&session, &file));
+                let near = near_scores.get_or_insert_with(|| NearScores::new(session, file));
                 near.as_mut().and_then(|near| near.rounding_mismatches(&request, &expected, stop))
             } else {
                 None
             };
-            rounding_mismatches += excused.ok_or_else(|| format!("{} {difference}", read.library))?;
+            let Some(excused) = excused else { return Some(format!("{} {difference}", read.library)) };
+            rounding_mismatches += excused;
         }
     }
 
-    if rounding_mismatches * ROWS_PER_ROUNDING_MISMATCH > compared_rows {
-        return Err("the last digits of a score decide its result for too many test rows".to_owned());
-    }
-    if skipped_rows == 0 {
-        return Ok(session);
-    }
-
-    // The file records how many rows were compared, so write it again with the lower count.
-    open(file_for(test_rows.saturating_sub(skipped_rows.try_into().unwrap_or(u16::MAX))))
+    (rounding_mismatches * ROWS_PER_ROUNDING_MISMATCH > compared_rows)
+        .then(|| "the last digits of a score decide its result for too many test rows".to_owned())
 }
 
 /// Returns a typical row to use instead of a synthetic sample, provided that Python accepts it.

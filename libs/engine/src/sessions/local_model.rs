@@ -154,30 +154,12 @@ impl LocalModel {
         let undeclared = if declared.is_none() { may_mix_rows.map(str::to_owned) } else { None };
         signature.batchable &= rows_max != Some(1);
 
-        // A Python process is slow to start, so the inspected one is reused if possible. Other models are opened
-        // again on their device.
-        let (options, mut first, processes) = match inspected.process_bytes() {
-            Some(process_bytes) => {
-                let gpu = (is_chain && device.is_gpu()).then_some(device);
-                let (options, first) = reuse_process(runtime, path, inspected, &settings, gpu)?;
-                let processes =
-                    further_processes(runtime, path, options, &first, runs, process_bytes, started);
-                (options, first, Some(processes))
-            }
-            None => {
-                let (options, first) = reopen(runtime, path, inspected, device)?;
-                (options, first, None)
-            }
-        };
-
-        // Skip the one-row trial on TensorRT, which would build an engine just for it. Chains never use TensorRT.
-        if is_chain || !matches!(options.device, Device::TensorRt(_)) {
-            first.try_on_gpu(runtime, path, FIRST_RUN_TIME_MAX)?;
-        }
+        let (options, mut first, processes) =
+            first_session(runtime, path, inspected, &settings, device, runs, started)?;
         let may_run_together = first.remote().is_none()
             && signature::declares_one_output_row(&first)
             && trial::run(&mut first, &[], false).influence == RowInfluence::Absent;
-        let mut idle: Vec<ModelSession> = (1..runs).filter_map(|_| first.another()).collect();
+        let idle: Vec<ModelSession> = (1..runs).filter_map(|_| first.another()).collect();
         let sessions_per_batch =
             if first.reads_texts() { SESSIONS_PER_BATCH_MAX.min(idle.len() + 1) } else { 1 };
         let run_bytes = match options.device {
@@ -187,14 +169,6 @@ impl LocalModel {
         };
         let input_rules = first.input_rules_with_categories(path);
         let sample = first.sample().map(|sample| checked::to_listed(&signature, sample));
-        let trees = first.trees().cloned();
-        let maps_outputs = first.maps_outputs();
-        let is_detector = first.is_detector();
-        let engine_note = first.engine_note().map(str::to_owned);
-        let warnings = warnings_for(&first, path, options.device);
-        let keeps_lists = first.keeps_lists();
-        let has_compiled_code = first.has_compiled_code();
-        idle.push(first);
 
         Ok(Self {
             name: path.display().to_string(),
@@ -209,17 +183,17 @@ impl LocalModel {
             undeclared,
             row_batching: may_run_together.then(RowBatching::untried),
             sessions_per_batch,
-            trees,
-            maps_outputs,
-            is_detector,
-            keeps_lists,
-            has_compiled_code,
-            engine_note,
-            warnings,
+            trees: first.trees().cloned(),
+            maps_outputs: first.maps_outputs(),
+            is_detector: first.is_detector(),
+            keeps_lists: first.keeps_lists(),
+            has_compiled_code: first.has_compiled_code(),
+            engine_note: first.engine_note().map(str::to_owned),
+            warnings: warnings_for(&first, path, options.device),
             left_out: Mutex::default(),
             stop: RunStop::new().map_err(|error| LoadError::Invalid(error.to_string()))?,
             call_watch: None,
-            sessions: SessionPool::new(idle, processes),
+            sessions: SessionPool::new(idle.into_iter().chain([first]).collect(), processes),
         })
     }
 
@@ -554,6 +528,38 @@ impl LocalModel {
             }
         });
     }
+}
+
+/// Returns a session that is ready on its device. A Python process is slow to start, so the inspected one is reused if
+/// possible. Other models are opened again.
+fn first_session(
+    runtime: &EngineContext,
+    path: &Path,
+    inspected: ModelSession,
+    settings: &VersionSettings,
+    device: Device,
+    runs: usize,
+    started: Instant,
+) -> Result<(SessionOptions, ModelSession, Option<Processes>), LoadError> {
+    let is_chain = ModelKind::new(path).is_ok_and(ModelKind::is_chain);
+    let (options, mut first, processes) = match inspected.process_bytes() {
+        Some(process_bytes) => {
+            let gpu = (is_chain && device.is_gpu()).then_some(device);
+            let (options, first) = reuse_process(runtime, path, inspected, settings, gpu)?;
+            let processes = further_processes(runtime, path, options, &first, runs, process_bytes, started);
+            (options, first, Some(processes))
+        }
+        None => {
+            let (options, first) = reopen(runtime, path, inspected, device)?;
+            (options, first, None)
+        }
+    };
+
+    // Skip the one-row trial on TensorRT, which would build an engine just for it. Chains never use TensorRT.
+    if is_chain || !matches!(options.device, Device::TensorRt(_)) {
+        first.try_on_gpu(runtime, path, FIRST_RUN_TIME_MAX)?;
+    }
+    Ok((options, first, processes))
 }
 
 /// Keeps the inspected session, unless the model has to be opened again on `gpu`.

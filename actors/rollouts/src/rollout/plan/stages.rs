@@ -5,6 +5,8 @@
 //! A stage also waits for nodes that have not reported their counts, for an unfinished atomic traffic switch
 //! (`fence_conditions`), and for the end of `outages` that make the counts unreliable.
 
+use std::time::Duration;
+
 use starling_domain::rollouts::spec::OnInconclusive;
 use starling_domain::rollouts::stages::{Stage, StageKind};
 use starling_domain::{LogTime, Ordinal, RolloutCommand};
@@ -30,11 +32,7 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         .then(|| format!("approval: `starling rollout promote {}`", rollout.name));
 
     let mut waits_for: Vec<String> = Vec::new();
-    waits_for.extend(not_before.map(|left| match left.as_secs_f64().ceil() {
-        seconds @ ..120.0 => format!("{seconds} s to pass"),
-        seconds @ ..7_200.0 => format!("{} min to pass", (seconds / 60.0).ceil()),
-        seconds => format!("{:.1} h to pass", seconds / 3_600.0),
-    }));
+    waits_for.extend(not_before.map(describe_time_left));
     waits_for.extend(approval.clone());
     waits_for.extend(too_few.clone());
     waits_for.extend(open.iter().cloned());
@@ -94,26 +92,46 @@ pub(super) fn decide(input: &PlanInput<'_>, stage: &Stage, gates: &[GateResult])
         OnInconclusive::Promote if blocked.is_some() => OnInconclusive::Hold,
         planned => planned,
     };
-    match action {
+    inconclusive_step(input, stage, &gates, action, &reason, too_few.is_none()).unwrap_or(waiting)
+}
+
+/// The step for a stage whose wait is over without a verdict. `None` if it must keep waiting.
+fn inconclusive_step(
+    input: &PlanInput<'_>,
+    stage: &Stage,
+    gates: &[&GateResult],
+    action: OnInconclusive,
+    reason: &str,
+    has_enough_requests: bool,
+) -> Option<StepDecision> {
+    Some(match action {
         OnInconclusive::Hold => {
-            let step = input.step(reason.clone(), evidence_of(&gates));
+            let step = input.step(reason.to_owned(), evidence_of(gates));
             StepDecision::with_command(RolloutCommand::Hold { step }, format!("a person is asked: {reason}"))
         }
         OnInconclusive::Rollback => {
-            let step = input.step(reason.clone(), evidence_of(&gates));
-            let what = format!("{} gets everything back: {reason}", input.label(rollout.stable()));
+            let step = input.step(reason.to_owned(), evidence_of(gates));
+            let what = format!("{} gets everything back: {reason}", input.label(input.rollout.stable()));
             StepDecision::with_command(RolloutCommand::RollBack { step }, what)
         }
         OnInconclusive::Promote => {
-            let enough = too_few.is_none()
+            let enough = has_enough_requests
                 && gates.iter().all(|gate| gate.is_cleared() || gate.is_inconclusive_with_samples());
             // A version is never promoted without enough data, whatever the plan says.
             if !enough {
-                return waiting;
+                return None;
             }
             let what = describe_next(input, stage);
-            advance_or_finish(input, &gates, format!("{reason}; the plan goes on then"), what)
+            advance_or_finish(input, gates, format!("{reason}; the plan goes on then"), what)
         }
+    })
+}
+
+fn describe_time_left(left: Duration) -> String {
+    match left.as_secs_f64().ceil() {
+        seconds @ ..120.0 => format!("{seconds} s to pass"),
+        seconds @ ..7_200.0 => format!("{} min to pass", (seconds / 60.0).ceil()),
+        seconds => format!("{:.1} h to pass", seconds / 3_600.0),
     }
 }
 
