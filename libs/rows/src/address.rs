@@ -12,6 +12,7 @@ use futures::StreamExt;
 use object_store::path::Path as StorePath;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
+use starling_strings::sql_string;
 
 use crate::RowsError;
 use crate::error::is_transient;
@@ -242,15 +243,11 @@ impl Partition {
     pub(crate) fn condition(&self, quoted: impl Fn(&str) -> String) -> Option<String> {
         let comparison =
             |(name, value): &PartitionValue| match value.as_deref().filter(|text| !text.is_empty()) {
-                Some(text) => format!("{} = {}", quoted(name), literal(text)),
+                Some(text) => format!("{} = {}", quoted(name), sql_string(text)),
                 None => format!("{} IS NULL", quoted(name)),
             };
         (!self.is_entire_table()).then(|| Vec::from_iter(self.0.iter().map(comparison)).join(" AND "))
     }
-}
-
-pub(crate) fn literal(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
 }
 
 #[cfg(test)]

@@ -6,11 +6,12 @@ use datafusion::arrow::array::{ArrayRef, RecordBatch, StringArray};
 use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
 use datafusion::arrow::util::pretty::pretty_format_batches;
+use starling_strings::shorten;
 
 use crate::RowsError;
 
-/// Number of characters that are shown of a longer value.
-const CHARACTERS_MAX: usize = 60;
+/// Number of characters that are shown of a longer value, including the `…`.
+const CHARACTERS_MAX: usize = 61;
 
 /// Formats the rows as a table with a frame.
 pub fn render(rows: &[RecordBatch]) -> Result<String, RowsError> {
@@ -21,22 +22,15 @@ pub fn render(rows: &[RecordBatch]) -> Result<String, RowsError> {
 fn in_short(rows: &RecordBatch) -> Result<RecordBatch, ArrowError> {
     let column = |column: &ArrayRef| {
         let cells = ArrayFormatter::try_new(column, &FormatOptions::default())?;
-        let cells: StringArray =
-            (0..column.len()).map(|row| Some(cut(cells.value(row).to_string()))).collect();
+        let cells: StringArray = (0..column.len())
+            .map(|row| Some(shorten(&cells.value(row).to_string(), CHARACTERS_MAX).into_owned()))
+            .collect();
         Ok::<_, ArrowError>(Arc::new(cells) as ArrayRef)
     };
     let schema = rows.schema();
     let names = schema.fields().iter().map(|field| field.name());
     let columns = rows.columns().iter().map(column).collect::<Result<Vec<_>, _>>()?;
     RecordBatch::try_from_iter(names.zip(columns))
-}
-
-fn cut(mut value: String) -> String {
-    if let Some((end, _)) = value.char_indices().nth(CHARACTERS_MAX) {
-        value.truncate(end);
-        value.push('…');
-    }
-    value
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::{Array, ArrayRef, BooleanBuilder, Float64Builder, Int64Builder, StringArray};
 use datafusion::arrow::datatypes::DataType;
+use starling_strings::shorten;
 use starling_tensors::decimals::short_decimal;
 pub(crate) use starling_tensors::table_cells::is_missing_number;
 
@@ -180,10 +181,7 @@ pub(crate) fn has_leading_zeros(text: &str) -> bool {
 
 pub(crate) fn shortened(text: &str) -> String {
     const CHARACTERS_MAX: usize = 40;
-    match text.char_indices().nth(CHARACTERS_MAX) {
-        Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.to_owned(),
-    }
+    shorten(text, CHARACTERS_MAX).into_owned()
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use starling_rows::mapping::plan::listed;
 use starling_statistics::drift::ColumnValues;
 use starling_statistics::drift::mean_vector::VECTORS_MIN;
 use starling_statistics::quality::Period;
+use starling_strings::{sql_identifier, sql_string};
 use starling_tensors::names::are_same_name;
 use tempfile::NamedTempFile;
 
@@ -160,7 +161,7 @@ impl SqlColumn {
     /// Whether the column is compared as a star selects it. A query of such columns needs no subquery, whose planning
     /// time grows with the square of its columns.
     fn is_plain(&self) -> bool {
-        !self.has_files && self.expression == quoted(&self.name)
+        !self.has_files && self.expression == sql_identifier(&self.name)
     }
 }
 
@@ -336,7 +337,7 @@ where
         let first = (self.query)(format!("{select} LIMIT 1")).await?;
         let all = features::columns(path_of(&first)).await?;
         let mut columns = Vec::from_iter(all.iter().map(|(name, is_binary)| SqlColumn {
-            expression: quoted(name),
+            expression: sql_identifier(name),
             name: name.clone(),
             has_files: *is_binary,
         }));
@@ -345,8 +346,8 @@ where
                 text.strip_suffix("_text") == Some(binary) || binary.strip_suffix("_binary") == Some(text)
             };
             let twin = all.iter().find(|(name, is_binary)| !is_binary && is_twin(name)).map(|(name, _)| name);
-            let bytes = quoted(binary);
-            let texts = twin.map_or_else(|| "NULL".to_owned(), |text| quoted(text));
+            let bytes = sql_identifier(binary);
+            let texts = twin.map_or_else(|| "NULL".to_owned(), |text| sql_identifier(text));
             let as_bytes = format!("coalesce({bytes}, CAST({texts} AS BYTEA))");
             let as_texts = format!("coalesce({texts}, TRY_CAST({bytes} AS VARCHAR))");
             let counts = [&as_bytes, &as_texts].map(|values| format!("count({values})"));
@@ -367,8 +368,7 @@ where
     async fn rows_of(&self, period: &SqlPeriod, versions: &[String]) -> Result<PeriodRows, Error> {
         let mut table = format!("\"{}\" WHERE outcome = 'OK' AND {}", self.model, period.start);
         table.extend(period.end.as_ref().map(|end| format!(" AND {end}")));
-        let versions =
-            Vec::from_iter(versions.iter().map(|version| format!("'{}'", version.replace('\'', "''"))));
+        let versions = Vec::from_iter(versions.iter().map(|version| sql_string(version)));
         table.extend((!versions.is_empty()).then(|| format!(" AND version IN ({})", versions.join(", "))));
         table.extend(self.condition.map(|condition| format!(" AND ({condition})")));
         let [mut rows, job_rows, non_first_rows] = self.count(&table).await?;
@@ -500,9 +500,9 @@ where
 
 /// Builds an SQL select list that applies `function` to each column. An empty `function` leaves the values unchanged.
 fn select_list(columns: &[&SqlColumn], function: &str) -> String {
-    let items = columns
-        .iter()
-        .map(|SqlColumn { expression, name, .. }| format!("{function}({expression}) AS {}", quoted(name)));
+    let items = columns.iter().map(|SqlColumn { expression, name, .. }| {
+        format!("{function}({expression}) AS {}", sql_identifier(name))
+    });
     Vec::from_iter(items).join(", ")
 }
 
@@ -583,8 +583,4 @@ fn logged_feature<'a>(logged: &'a FeatureSet, name: &str, reference: &DriftRefer
 
 fn path_of(file: &NamedTempFile) -> String {
     file.path().display().to_string()
-}
-
-fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use datafusion::arrow::array::{ArrayRef, AsArray as _, RecordBatch};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float64Type, Schema, SchemaRef};
+use starling_strings::{sql_identifier, sql_string};
 
 use super::literals::{self, Target};
 use super::open::{DbSession, Vendor};
 use super::pgvector::VectorColumn;
 use super::postgresql::{self, SqlType};
-use super::{DatabaseAddress, sql, sqlite};
+use super::{DatabaseAddress, sqlite};
 use crate::RowsError;
-use crate::address::literal;
 
 /// It is looked up before any transaction, because asking for a table that does not exist would end that.
 pub(super) struct Destination {
@@ -107,19 +107,19 @@ impl DatabaseAddress {
             ),
         };
         let (mut names, mut values): (Vec<String>, Vec<String>) =
-            columns.fields().iter().map(|field| (sql::quoted(field.name()), value(field.name()))).unzip();
+            columns.fields().iter().map(|field| (sql_identifier(field.name()), value(field.name()))).unzip();
         let named = values.iter().zip(&names).map(|(value, name)| format!("{value} AS {name}"));
         // `selected` defines the columns of a new target table. `names` and `values` are for the INSERT.
         let mut selected = if vectors.is_empty() { vec!["*".to_owned()] } else { named.collect() };
 
         // Take the partition columns' values from the address, because later runs look the rows up by these.
         for (name, value) in &self.partition.0 {
-            let value = literal(value.as_deref().unwrap_or_default());
+            let value = sql_string(value.as_deref().unwrap_or_default());
             match columns.index_of(name) {
                 Ok(index) => values[index] = value,
                 Err(_) => {
-                    selected.push(format!("CAST({value} AS TEXT) AS {}", sql::quoted(name)));
-                    names.push(sql::quoted(name));
+                    selected.push(format!("CAST({value} AS TEXT) AS {}", sql_identifier(name)));
+                    names.push(sql_identifier(name));
                     values.push(value);
                 }
             }

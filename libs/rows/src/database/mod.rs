@@ -25,12 +25,13 @@ use datafusion::arrow::datatypes::{DataType, Field, Int64Type, Schema, SchemaRef
 use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::ipc::reader::StreamReader;
 use datafusion::arrow::ipc::writer::StreamWriter;
+use starling_strings::{sql_identifier, sql_string};
 
 use self::open::{DbSession, Vendor};
 use self::pgvector::VectorType;
 use self::postgresql::{LongNumbers, SqlType};
 use crate::RowsError;
-use crate::address::{Partition, PartitionValue, literal};
+use crate::address::{Partition, PartitionValue};
 use crate::convert::Precision;
 use crate::sink::{IfExists, SinkTarget};
 
@@ -137,8 +138,8 @@ impl DatabaseAddress {
     /// The clause that follows the table name in a statement.
     fn where_clause(&self, session: &DbSession) -> String {
         let comparison = |column: &PartitionValue| {
-            let exact = Partition(vec![column.clone()]).condition(sql::quoted).unwrap_or_default();
-            let name = sql::quoted(&column.0);
+            let exact = Partition(vec![column.clone()]).condition(sql_identifier).unwrap_or_default();
+            let name = sql_identifier(&column.0);
             let text = column.1.as_deref().unwrap_or_default();
             // SQLite has no type for times, and in an untyped column a string never equals a number.
             let is_time = text.get(..10).is_some_and(|day| day.parse::<jiff::civil::Date>().is_ok());
@@ -149,7 +150,7 @@ impl DatabaseAddress {
                 (Vendor::Sqlite, _) if is_time => {
                     format!(
                         "({exact} OR (typeof({name}) = 'text' AND julianday({name}) = julianday({})))",
-                        literal(text)
+                        sql_string(text)
                     )
                 }
                 _ => exact,

@@ -6,8 +6,9 @@ use adbc_core::options::{AdbcVersion, InfoCode, OptionConnection, OptionDatabase
 use adbc_core::{Connection as _, Database as _, Driver as _, Optionable as _};
 use adbc_driver_manager::{ManagedConnection, ManagedDriver};
 use datafusion::arrow::array::AsArray as _;
+use starling_strings::sql_identifier;
 
-use super::{DatabaseAddress, KNOWN, sql};
+use super::{DatabaseAddress, KNOWN};
 use crate::RowsError;
 
 pub(super) struct DbSession {
@@ -34,7 +35,7 @@ impl DbSession {
     /// quoted; other databases get the name as the user wrote it.
     pub(super) fn name(&self, table: &str) -> String {
         match self.vendor {
-            Vendor::PostgreSql => table.split('.').map(sql::quoted).collect::<Vec<_>>().join("."),
+            Vendor::PostgreSql => table.split('.').map(sql_identifier).collect::<Vec<_>>().join("."),
             _ => table.to_owned(),
         }
     }

@@ -5,9 +5,10 @@ use datafusion::arrow::array::{Array as _, ArrayRef, AsArray as _, RecordBatch};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type, Schema};
 use datafusion::arrow::util::display::array_value_to_string;
+use starling_strings::sql_identifier;
 
+use super::DatabaseAddress;
 use super::open::{DbSession, Vendor};
-use super::{DatabaseAddress, sql};
 use crate::RowsError;
 
 /// Maximum number of characters of a row's first column that an error shows.
@@ -172,7 +173,7 @@ impl DatabaseAddress {
         staged_tables: &[String],
     ) -> Result<(), RowsError> {
         for column in columns {
-            let name = sql::quoted(&column.name);
+            let name = sql_identifier(&column.name);
             for table in staged_tables {
                 let query = format!(
                     "SELECT cardinality(string_to_array({name}, ','))::int8 FROM {} WHERE {name} IS NOT NULL LIMIT 1",
@@ -201,7 +202,7 @@ impl VectorColumn {
     /// SQL that converts the staged text to the type of the column.
     pub(super) fn value(&self) -> String {
         let dimensions = self.dimensions.map(|dimensions| format!("({dimensions})")).unwrap_or_default();
-        format!("CAST({} AS {}{dimensions})", sql::quoted(&self.name), self.sql_type)
+        format!("CAST({} AS {}{dimensions})", sql_identifier(&self.name), self.sql_type)
     }
 
     /// Finds a vector that PostgreSQL would refuse, so that the run fails early instead of at its commit.

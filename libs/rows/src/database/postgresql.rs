@@ -14,8 +14,10 @@ use datafusion::arrow::datatypes::{
 };
 use datafusion::arrow::error::ArrowError;
 use starling_reason::Reason;
+use starling_strings::sql_identifier;
+use uuid::Uuid;
 
-use super::{ExactType, sql};
+use super::ExactType;
 use crate::RowsError;
 use crate::convert::Precision;
 use crate::sink::delta;
@@ -241,7 +243,8 @@ fn plain_column(column: &ArrayRef, from: &Field, to: &DataType, cents: f64) -> R
     if let Some(ids) = column.as_fixed_size_binary_opt()
         && is_uuid(from)
     {
-        return Ok(Arc::new(ids.iter().map(|id| id.map(uuid_text)).collect::<StringArray>()));
+        let texts = ids.iter().map(|id| Uuid::from_slice(id?).ok().map(|id| id.to_string()));
+        return Ok(Arc::new(texts.collect::<StringArray>()));
     }
     if let Some(amounts) = column.as_primitive_opt::<Int64Type>()
         && is_money(from)
@@ -257,12 +260,6 @@ fn plain_column(column: &ArrayRef, from: &Field, to: &DataType, cents: f64) -> R
         }
         _ => cast(column, to),
     }
-}
-
-fn uuid_text(bytes: &[u8]) -> String {
-    let id = bytes.iter().fold(0_u128, |id, byte| (id << 8) | u128::from(*byte));
-    let digits = format!("{id:032x}");
-    [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]].join("-")
 }
 
 fn uuid_bytes(text: &str) -> Option<[u8; 16]> {
@@ -313,7 +310,7 @@ pub(super) fn as_storable(column: &ArrayRef, to: &Field) -> Result<ArrayRef, Row
 
 /// SQL that converts a staged column to the type in the table. PostgreSQL converts all other types by itself.
 pub(super) fn value(name: &str, staged: &str, target: Option<&SqlType>) -> String {
-    let name = sql::quoted(name);
+    let name = sql_identifier(name);
     let or_infinity = |latest: &str| format!("CASE WHEN {name} = '{latest}' THEN 'infinity' ELSE {name} END");
     let to = target.filter(|it| it.category != "S").map_or("", |it| it.unbounded.as_str());
     match (staged, to) {

@@ -1,10 +1,5 @@
 //! Names and queries in the form that SQL statements need.
 
-/// Quotes an identifier, so that it keeps its capitals.
-pub(super) fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
 /// Splits a name into the schema, if it has one, and the table.
 pub(super) fn split(table: &str) -> (Option<&str>, &str) {
     match table.rsplit_once('.') {
@@ -100,6 +95,11 @@ fn escaped_text(rest: &str) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use datafusion::arrow::util::display::array_value_to_string;
+    use datafusion::prelude::SessionContext;
+    use proptest::prelude::*;
+    use starling_strings::{sql_identifier, sql_string};
+
     use super::*;
 
     #[test]
@@ -127,6 +127,22 @@ mod tests {
     fn a_table_may_have_a_schema() {
         assert_eq!(split("Lake.Scores"), (Some("Lake"), "Scores"));
         assert_eq!(split("scores"), (None, "scores"));
-        assert_eq!(quoted("a \"b\""), "\"a \"\"b\"\"\"");
+        assert_eq!(sql_identifier("a \"b\""), "\"a \"\"b\"\"\"");
+    }
+
+    /// Most characters are quotes or other syntax, so that doubled quotes are common.
+    const TEXT: &str = r#"(''|""|['"\\;.`$ \n]|--|/\*|[aA]|\PC){1,12}"#;
+
+    proptest! {
+        #[test]
+        fn datafusion_returns_quoted_strings_and_names_unchanged(text in TEXT, name in TEXT) {
+            let sql = format!("SELECT {} AS {}", sql_string(&text), sql_identifier(&name));
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            let rows = runtime.block_on(SessionContext::new().sql(&sql)).unwrap();
+            let rows = runtime.block_on(rows.collect()).unwrap();
+
+            prop_assert_eq!(rows[0].schema_ref().field(0).name(), &name);
+            prop_assert_eq!(array_value_to_string(rows[0].column(0), 0).unwrap(), text);
+        }
     }
 }

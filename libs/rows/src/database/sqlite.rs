@@ -4,8 +4,7 @@
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
-
-use super::sql;
+use starling_strings::sql_identifier;
 
 /// The temporary view of the user's query.
 pub(super) const VIEW: &str = "starling_source";
@@ -22,7 +21,7 @@ const EXACT_INTEGER_MAX: i64 = 1 << 53;
 /// A query for the kinds of values in each column of [`VIEW`]. Each of the `columns` is a name and a declared type.
 pub(super) fn kinds(columns: &[[String; 2]]) -> String {
     let kind = |[name, declared]: &[String; 2]| {
-        let name = sql::quoted(name);
+        let name = sql_identifier(name);
         format!(
             "coalesce(sum(DISTINCT CASE typeof({name}) WHEN 'integer' THEN CASE WHEN {name} BETWEEN -{EXACT_INTEGER_MAX} \
              AND {EXACT_INTEGER_MAX} THEN {INTEGER} ELSE {LONG_INTEGER} END WHEN 'real' THEN {REAL} \
@@ -66,10 +65,10 @@ pub(super) fn with_sample(columns: &[[String; 2]], kinds: &[i64], names: &[Strin
             TEXT => "''",
             _ => "x'00'",
         };
-        format!("{value} AS {}", sql::quoted(name))
+        format!("{value} AS {}", sql_identifier(name))
     };
     let value = |([name, _], kind): (&[String; 2], &i64)| {
-        let name = sql::quoted(name);
+        let name = sql_identifier(name);
         match *kind {
             // Among strings, the driver would print a fraction with only seven digits.
             TEXT => format!("CASE typeof({name}) WHEN 'real' THEN CAST({name} AS TEXT) ELSE {name} END"),

@@ -10,11 +10,11 @@ use datafusion::arrow::array::{ArrayRef, AsArray as _, RecordBatch, RecordBatchI
 use datafusion::arrow::datatypes::SchemaRef;
 use parking_lot::Mutex;
 use serde_json::Value;
+use starling_strings::{sql_identifier, sql_string};
 
 use super::open::{DbSession, Vendor};
 use super::{DatabaseAddress, postgresql, sql};
 use crate::RowsError;
-use crate::address::literal;
 use crate::sink::{IfExists, RunKey, SinkTarget, as_json};
 
 /// Table in the database that lists the committed runs.
@@ -134,7 +134,7 @@ impl DatabaseAddress {
         // Drivers before 1.13 stage UUIDs as bytes.
         for field in schema.fields().iter().filter(|field| postgresql::is_uuid(field)) {
             if self.base_types(session, table)?.get(field.name()).is_some_and(|it| it.unbounded == "bytea") {
-                let column = sql::quoted(field.name());
+                let column = sql_identifier(field.name());
                 let table = session.name(table);
                 self.execute(
                     session,
@@ -323,7 +323,7 @@ impl DatabaseAddress {
         let table_schema = self.schema(session, &table).ok();
         let table = session.name(&table);
         let has_column = |name: &str| table_schema.as_ref().is_some_and(|it| it.index_of(name).is_ok());
-        let column = sql::quoted(PARTITION);
+        let column = sql_identifier(PARTITION);
 
         let segments = Vec::from_iter(
             self.partition
@@ -339,7 +339,7 @@ impl DatabaseAddress {
             let path = format!("('/' || {column} || '/')");
             // Test for a substring with REPLACE, because LIKE would treat `_` as a wildcard.
             let contains = |segment: &String| {
-                format!("REPLACE({path}, {}, '') <> {path}", literal(&format!("/{segment}/")))
+                format!("REPLACE({path}, {}, '') <> {path}", sql_string(&format!("/{segment}/")))
             };
             if segments.is_empty() {
                 statements.push(format!("DELETE FROM {table}"));
@@ -350,7 +350,7 @@ impl DatabaseAddress {
         }
 
         let selected = if has_column(PARTITION) || table_schema.is_none() {
-            format!("*, CAST({} AS TEXT) AS {column}", literal(&segments.join("/")))
+            format!("*, CAST({} AS TEXT) AS {column}", sql_string(&segments.join("/")))
         } else {
             "*".to_owned()
         };

@@ -8,9 +8,10 @@ use datafusion::arrow::array::{AsArray as _, RecordBatch};
 use datafusion::arrow::compute::nullif;
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use datafusion::arrow::error::ArrowError;
+use starling_strings::sql_identifier;
 
 use super::open::{DbSession, Vendor};
-use super::{DatabaseAddress, ExportLosses, postgresql, sql};
+use super::{DatabaseAddress, ExportLosses, postgresql};
 use crate::column::as_text_form;
 
 /// The query that is run instead of the user's.
@@ -148,7 +149,7 @@ fn wrap(schema: &Schema, from: &str, with_money: &[usize]) -> Option<Reading> {
         };
 
         has_changed |= is_array || value != column;
-        columns.push(format!("{value} AS {}", sql::quoted(field.name())));
+        columns.push(format!("{value} AS {}", sql_identifier(field.name())));
         if is_array {
             reading.flagged.push(index);
             flags.push(format!("array_ndims({column}) > 1"));

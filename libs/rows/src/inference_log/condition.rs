@@ -12,6 +12,7 @@ use datafusion::sql::sqlparser::ast::{
 use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::parser::Parser;
 use datafusion::sql::sqlparser::tokenizer::{Token, Tokenizer};
+use starling_strings::{sql_identifier, sql_string};
 
 use super::column_names::{ValueColumns, value_columns};
 use super::requests::fields_of;
@@ -324,12 +325,18 @@ fn columns<'a>(table: &'a Schema, path: &[Ident]) -> Vec<Column<'a>> {
         [name] => {
             let found = table.fields().iter().filter(|field| *field.name() == name.value);
             found
-                .map(|field| Column { sql: quoted(field.name()), field, preferred_columns: Vec::new() })
+                .map(|field| Column {
+                    sql: sql_identifier(field.name()),
+                    field,
+                    preferred_columns: Vec::new(),
+                })
                 .collect()
         }
         [parent, name] => {
             let ValueColumns { own, respelled } = value_columns(fields_of(table, &parent.value), &name.value);
-            let sql = |field: &FieldRef| format!("{}.{}", quoted(&parent.value), quoted(field.name()));
+            let sql = |field: &FieldRef| {
+                format!("{}.{}", sql_identifier(&parent.value), sql_identifier(field.name()))
+            };
             let preferred_columns: Vec<String> = own.iter().map(|field| sql(field)).collect();
             let own = own.into_iter().map(|field| (field, Vec::new()));
             let all = own.chain(respelled.into_iter().map(|field| (field, preferred_columns.clone())));
@@ -338,10 +345,6 @@ fn columns<'a>(table: &'a Schema, path: &[Ident]) -> Vec<Column<'a>> {
         }
         _ => Vec::new(),
     }
-}
-
-fn quoted(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// A value in the condition.
@@ -408,11 +411,8 @@ impl Literal {
 
     /// The value in SQL, for a column of this type. Empty if the column cannot hold the value.
     fn for_type(&self, kind: &DataType, hash: &Hash) -> Vec<String> {
-        let text = |text: String| format!("'{}'", text.replace('\'', "''"));
-        let bytes = |text: String| {
-            let digits: String = text.bytes().map(|byte| format!("{byte:02x}")).collect();
-            format!("X'{digits}'")
-        };
+        let text = |text: String| sql_string(&text);
+        let bytes = |text: String| format!("X'{}'", hex::encode(text));
         let double = |value: Option<f64>| {
             value.filter(|value| value.is_finite()).map(|value| format!("{value:?}")).into_iter().collect()
         };

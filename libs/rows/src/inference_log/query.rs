@@ -23,6 +23,7 @@ use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
 use datafusion::sql::parser::{DFParser, Statement};
 use datafusion::sql::sqlparser::ast;
 use futures::StreamExt;
+use starling_strings::sql_identifier;
 
 use super::events_table;
 use super::flattening::{Stars, flatten};
@@ -176,9 +177,9 @@ pub async fn write_query_result(
 
     let mut notes = Vec::new();
     for (name, schema) in schemas.iter_mut().filter(|(name, _)| sql.contains(name.as_str())) {
-        let rows = context.table(quoted(name)).await?;
+        let rows = context.table(sql_identifier(name)).await?;
         if let Some(merged) = Box::pin(merged_fields::merge(rows, sql, extra.keeps_nan)).await? {
-            add(&context, &quoted(name), merged.table)?;
+            add(&context, &sql_identifier(name), merged.table)?;
             *schema = merged.listed;
             notes.extend(merged.notes);
         }
@@ -352,11 +353,11 @@ async fn with_tables(
 
         if BUILT_IN.contains(&model.as_str()) {
             let name = shadowed::second_name(model);
-            context.register_table(quoted(&name), Arc::clone(&table))?;
+            context.register_table(sql_identifier(&name), Arc::clone(&table))?;
             schemas.insert(name, Arc::clone(&schema));
         }
 
-        context.register_table(quoted(model), table)?;
+        context.register_table(sql_identifier(model), table)?;
         schemas.insert(model.clone(), schema);
     }
 
@@ -435,10 +436,6 @@ fn in_several_types(
 /// Bytes that a query may use on the disk with this folder: half of the space beyond the reserve.
 fn spare_bytes(folder: &Path) -> Result<u64, RowsError> {
     Ok(starling_disk::spare_bytes(folder)? / 2)
-}
-
-fn quoted(name: &str) -> String {
-    format!("\"{name}\"")
 }
 
 /// A session that uses many cores and limited memory, and can read files in this folder.

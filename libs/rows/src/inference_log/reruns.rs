@@ -7,6 +7,7 @@ use std::path::Path;
 use datafusion::arrow::array::{ArrayRef, AsArray, StringArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::DataType;
+use starling_strings::sql_string;
 
 use super::scan::{LogField, LogFiles};
 use crate::RowsError;
@@ -101,10 +102,9 @@ impl SupersededRuns {
 
     /// For each job, an SQL condition that holds for the rows that count.
     pub fn conditions(&self) -> impl Iterator<Item = String> {
-        let quoted = |text: &String| format!("'{}'", text.replace('\'', "''"));
-        self.0.iter().map(move |(job, runs)| {
-            let runs = Vec::from_iter(runs.iter().map(quoted)).join(", ");
-            format!("NOT coalesce(principal = {} AND parameters.run IN ({runs}), false)", quoted(job))
+        self.0.iter().map(|(job, runs)| {
+            let runs = Vec::from_iter(runs.iter().map(|run| sql_string(run))).join(", ");
+            format!("NOT coalesce(principal = {} AND parameters.run IN ({runs}), false)", sql_string(job))
         })
     }
 

@@ -12,6 +12,7 @@ use datafusion::functions_aggregate::expr_fn::{count, max, min};
 use datafusion::logical_expr::{Expr, ident, lit};
 use datafusion::prelude::{DataFrame, SessionConfig, SessionContext};
 use futures::StreamExt;
+use starling_strings::sql_string;
 
 use super::condition::{RowCondition, TableCondition, refusal};
 use super::missing::parse_condition;
@@ -197,12 +198,7 @@ pub(super) async fn translated(
             let mut listed = Vec::new();
             for batch in differing?.collect().await? {
                 let decisions = cast(batch.column(0), &DataType::Utf8)?;
-                let quoted = decisions
-                    .as_string::<i32>()
-                    .iter()
-                    .flatten()
-                    .map(|it| format!("'{}'", it.replace('\'', "''")));
-                listed.extend(quoted);
+                listed.extend(decisions.as_string::<i32>().iter().flatten().map(sql_string));
             }
 
             if !listed.is_empty() {

@@ -1,5 +1,7 @@
 //! Detects a matrix that would be filled in the order of a table's columns, which nothing shows to be the model's order.
 
+use starling_strings::shell_word;
+
 use super::plan::{InputColumns, listed, similar_names};
 use crate::RowsError;
 use crate::model::{ColumnSpec, Element};
@@ -37,8 +39,7 @@ impl TableOrder {
             )
         };
         let map = format!("{}={name}", self.columns.join(","));
-        let needs_quotes = map.contains(|sign: char| !sign.is_alphanumeric() && !"_-.,=".contains(sign));
-        let map = if needs_quotes { format!("'{}'", map.replace('\'', r"'\''")) } else { map };
+        let map = shell_word(&map);
         RowsError::quoting(
             &description,
             format!(

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde::Serialize;
+use starling_strings::shorten;
 
 use super::CliError;
 
@@ -153,9 +154,7 @@ pub fn shorten_column(columns: &[&str], rows: &mut [Vec<String>], index: usize) 
     let taken: usize = others.map(|column| width(column) + GAP).sum();
     let available = TERMINAL_CHARACTERS.saturating_sub(taken).max(SHORTENED_CHARACTERS_MIN);
     for cell in rows.iter_mut().filter_map(|row| row.get_mut(index)) {
-        if cell.chars().count() > available {
-            *cell = cell.chars().take(available - 1).chain(['…']).collect();
-        }
+        *cell = shorten(cell, available).into_owned();
     }
 }
 

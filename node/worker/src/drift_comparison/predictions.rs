@@ -14,9 +14,10 @@ use starling_rows::RowsError;
 use starling_rows::features::{self, FeatureSet};
 use starling_statistics::drift::ColumnValues;
 use starling_statistics::drift::predictions::{BASELINES, Change, Sums, change_of_classes, change_of_mean};
+use starling_strings::sql_identifier;
 use tempfile::NamedTempFile;
 
-use super::{LoggedRows, ROWS_MIN, SqlPeriod, path_of, quoted};
+use super::{LoggedRows, ROWS_MIN, SqlPeriod, path_of};
 use crate::ScoringError;
 
 const DAY: Duration = Duration::from_hours(24);
@@ -78,11 +79,12 @@ where
 
         // Prefer an output with classes, and fall back to a score.
         let classes = class_outputs(&output_names, &outputs).into_iter();
-        let classes = classes.map(|name| Output { name, element: None, values: values(quoted(name)) });
+        let classes =
+            classes.map(|name| Output { name, element: None, values: values(sql_identifier(name)) });
         let scores = score_outputs(&output_names, &outputs).into_iter().map(|(name, element)| Output {
             name,
             element: Some(element),
-            values: values(format!("CAST({}{element} AS DOUBLE)", quoted(name))),
+            values: values(format!("CAST({}{element} AS DOUBLE)", sql_identifier(name))),
         });
         self.first_with_signal(classes.chain(scores).collect()).await
     }

@@ -6,11 +6,10 @@ use std::fmt::Display;
 
 use starling_rows::{RowsError, features};
 use starling_statistics::drift::Divisors;
+use starling_strings::sql_identifier;
 use tempfile::NamedTempFile;
 
-use super::{
-    LoggedRows, ROWS_MAX, ROWS_MIN, Sample, SelectedColumns, SqlColumn, path_of, quoted, refers_to_column,
-};
+use super::{LoggedRows, ROWS_MAX, ROWS_MIN, Sample, SelectedColumns, SqlColumn, path_of, refers_to_column};
 use crate::ScoringError;
 
 pub(super) const TOO_FEW_REQUESTS: &str =
@@ -74,7 +73,7 @@ where
         if !sample.source.has_batches {
             return self.repetition(BTreeSet::new(), sample).await;
         }
-        let request = quoted(REQUEST);
+        let request = sql_identifier(REQUEST);
         let mut sql = format!(
             "SELECT decision AS {request}, {} FROM {} AND \"row\" < {PROBED_PER_REQUEST}",
             selected.wildcards, sample.source.sql
@@ -83,7 +82,8 @@ where
             let mut columns = vec![request];
             let without_files = selected.columns.iter().filter(|column| !column.has_files);
             columns.extend(
-                without_files.map(|column| format!("{} AS {}", column.expression, quoted(&column.name))),
+                without_files
+                    .map(|column| format!("{} AS {}", column.expression, sql_identifier(&column.name))),
             );
             sql = format!("SELECT {} FROM ({sql})", columns.join(", "));
         }

@@ -4,12 +4,12 @@
 //! gets one of 1 million labels by a collision is about one in two million.
 
 use std::collections::HashMap;
-use std::fmt::Write;
 use std::hash::{BuildHasherDefault, Hasher};
 
 use datafusion::arrow::array::{Array, ArrayRef, AsArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type, Int64Type};
+use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::RowsError;
@@ -122,7 +122,9 @@ pub(super) fn for_each_key(
     match keys.data_type() {
         DataType::FixedSizeBinary(16) => {
             for (row, id) in keys.as_fixed_size_binary().iter().enumerate() {
-                id.into_iter().for_each(|id| take_text(row, uuid(id).as_bytes()));
+                if let Some(Ok(id)) = id.map(Uuid::from_slice) {
+                    take_text(row, id.to_string().as_bytes());
+                }
             }
         }
         DataType::Float16 | DataType::Float32 | DataType::Float64 => {
@@ -162,14 +164,6 @@ pub(super) fn for_each_key(
         }
     }
     Ok(())
-}
-
-fn uuid(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(36);
-    for (index, byte) in bytes.iter().enumerate() {
-        let _ = write!(text, "{}{byte:02x}", if matches!(index, 4 | 6 | 8 | 10) { "-" } else { "" });
-    }
-    text
 }
 
 #[cfg(test)]

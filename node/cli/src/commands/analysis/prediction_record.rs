@@ -1,7 +1,10 @@
 //! Formats the record of a prediction for `starling explain`, as text and as JSON.
 
+use std::borrow::Cow;
+
 use serde_json::{Map, Value, json};
 use starling_proto::admin::ExplainedPrediction;
+use starling_strings::shorten;
 
 /// Text has at most this many elements of a list, including those of its inner lists.
 const ELEMENTS_MAX: usize = 20;
@@ -118,9 +121,9 @@ fn format_value(value: &Value, elements_left: &mut usize) -> String {
         // The SQL function `thumbnail` has replaced bytes by an object.
         Value::Object(_) => format!("({} bytes)", value["length"]),
         Value::String(text) if text.is_empty() => "\"\"".to_owned(),
-        Value::String(text) => match text.char_indices().nth(CHARACTERS_MAX) {
-            Some((end, _)) => format!("{}… ({} characters)", &text[..end], text.chars().count()),
-            None => text.clone(),
+        Value::String(text) => match shorten(text, CHARACTERS_MAX) {
+            Cow::Owned(start) => format!("{start} ({} characters)", text.chars().count()),
+            Cow::Borrowed(_) => text.clone(),
         },
         other => other.to_string().trim_end_matches(".0").to_owned(),
     }

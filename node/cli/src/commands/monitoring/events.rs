@@ -6,6 +6,7 @@ use clap::{Args, ValueEnum};
 use starling_api::client::connection::admin;
 use starling_api::deliveries::event_text;
 use starling_proto::admin::{EventRecord, EventsRequest};
+use starling_strings::shorten;
 
 use crate::CliError;
 use crate::output::{self, OutputFormat};
@@ -128,9 +129,9 @@ fn render(event: &EventRecord, format: OutputFormat) -> Result<String, CliError>
 
 /// Truncates an event for a table, because a node's reward report may hold thousands of sums.
 fn shortened(json: &str) -> Cow<'_, str> {
-    match json.char_indices().nth(TABLE_CHARACTERS_MAX) {
-        Some((end, _)) => Cow::Owned(format!("{}… (`-o json` shows all)", &json[..end])),
-        None => Cow::Borrowed(json),
+    match shorten(json, TABLE_CHARACTERS_MAX) {
+        Cow::Owned(start) => Cow::Owned(format!("{start} (`-o json` shows all)")),
+        complete => complete,
     }
 }
 

@@ -8,14 +8,15 @@ use jiff::Timestamp;
 use starling_api::client::connection::admin;
 use starling_proto::admin::{Finding, OverviewRequest, OverviewResponse};
 use starling_resources::duration::rounded;
+use starling_strings::shorten;
 
 use crate::output::{self, OutputFormat};
 use crate::{CliError, duration};
 
 /// Maximum number of findings that are shown for each signal. `-o wide` shows all of them in full.
 const DISPLAYED_MAX: usize = 5;
-/// Length at which the reason of a finding is truncated.
-const CHARACTERS_MAX: usize = 240;
+/// Length to which the reason of a finding is truncated, including the `…`.
+const CHARACTERS_MAX: usize = 241;
 
 /// Options of `starling status`.
 #[derive(Debug, Args)]
@@ -141,9 +142,7 @@ fn lines(overview: &OverviewResponse, is_wide: bool, now: i64) -> Vec<String> {
     for group in overview.findings.chunk_by(|finding, next| finding.signal == next.signal) {
         for finding in group.iter().take(displayed_max) {
             let Finding { signal, about, why: reason, command, .. } = finding;
-            let cut = reason.char_indices().nth(characters_max);
-            let reason = cut.map_or_else(|| reason.clone(), |(end, _)| format!("{}…", &reason[..end]));
-            let reason = format!("{reason}{}", describe_onset(finding, now));
+            let reason = format!("{}{}", shorten(reason, characters_max), describe_onset(finding, now));
             rows.push(vec![signal.clone(), about.clone(), command.clone()]);
             reasons.push(reason);
         }
