@@ -7,6 +7,7 @@ use starling_domain::models::{DataType, NamedMatrix, TensorSpec};
 use starling_engine::tensor::check::{InputData, check};
 use starling_proto::inference::{InferTensorContents, ModelInferRequest};
 use starling_tensors::{element_count, elements};
+use strum::VariantArray;
 
 /// The first byte of an input chooses one. `seeds.py` knows their names and their number.
 pub static SIGNATURES: LazyLock<[Signature; 8]> = LazyLock::new(|| {
@@ -14,6 +15,8 @@ pub static SIGNATURES: LazyLock<[Signature; 8]> = LazyLock::new(|| {
     let matrix = spec("x", DataType::Fp32, &[-1, 2]);
     let columns = vec!["age".to_owned(), "amount".to_owned()];
     let named = NamedMatrix { input: matrix.clone(), columns, is_renamed: false };
+    let all_types =
+        DataType::VARIANTS.iter().map(|&data_type| optional(spec(data_type.name(), data_type, &[-1])));
     [
         signature(vec![matrix.clone()]),
         signature(vec![spec("x", DataType::Fp64, &[-1, -1])]),
@@ -26,7 +29,7 @@ pub static SIGNATURES: LazyLock<[Signature; 8]> = LazyLock::new(|| {
             optional(spec("paid", DataType::Bool, &[-1])),
         ]),
         Signature { matrix: Some(named), ..signature(vec![matrix]) },
-        signature(DataType::ALL.map(|data_type| optional(spec(data_type.name(), data_type, &[-1]))).into()),
+        signature(all_types.collect()),
         Signature { batchable: false, ..signature(vec![spec("x", DataType::Uint8, &[1, 2])]) },
     ]
 });

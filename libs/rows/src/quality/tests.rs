@@ -5,6 +5,7 @@ use datafusion::arrow::array::{
 };
 use datafusion::arrow::datatypes::Float32Type;
 use starling_statistics::quality::Metric;
+use strum::VariantArray;
 
 use super::*;
 
@@ -120,7 +121,7 @@ async fn a_score_that_is_not_a_probability_is_named_and_read_as_what_it_is() {
 #[tokio::test]
 async fn no_measure_is_taken_of_scores_that_are_not_finite() {
     let quality = from_scores(vector([f32::NAN, 0.25, 0.75, f32::INFINITY])).await;
-    for measure in Metric::ALL {
+    for &measure in Metric::VARIANTS {
         assert_eq!(quality.measure(measure).unwrap_err(), "'score' is NaN or infinite in 2 of 4 rows");
     }
 }
