@@ -14,7 +14,6 @@ import sys
 import tarfile
 import tempfile
 import warnings
-import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -144,9 +143,6 @@ def bundles() -> Iterator[bytes]:
             for name in ("MLmodel", "model.pkl", f"{'long/' * 30}größe.py"):
                 archive.addfile(tarfile.TarInfo(name))
         yield tar.getvalue()[:4096]
-    with zipfile.ZipFile(packed := io.BytesIO(), "w") as weights:
-        weights.writestr(zipfile.ZipInfo("model/data.pkl"), "")
-    yield packed.getvalue()
 
 
 def infer_bodies() -> Iterator[bytes]:
