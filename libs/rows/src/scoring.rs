@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use crate::RowsError;
 use crate::inference_log::scored_runs::{RunLog, log_run};
-use crate::mapping::to_tensors::{self, InputValues};
+use crate::mapping::to_tensors::{self, InputValues, InvalidRows};
 use crate::mapping::{InputColumns, Mapping, NeededKeys, from_tensors};
 use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
 use crate::quarantine::{BadRow, Cause, Quarantine};
@@ -157,48 +157,9 @@ impl RowScorer {
 
     /// Scores a batch; `None` if none of its rows could be scored. Blocks the thread.
     pub(crate) fn score_batch(&self, batch: &LocatedBatch) -> Result<Option<RecordBatch>, RowsError> {
-        // Indexes of the rows that are not rejected.
-        let mut remaining: Vec<u32> = (0..batch.len() as u32).collect();
-        let mut current = batch.fed()?;
-        let inputs = self.model.inputs();
-        let feeds = &self.mapping.feeds;
-        let (kept, mut invalid) = batch.output_types().convert_kept(batch.kept()?)?;
-        let mut cause = Cause::ColumnType;
-
-        // Rejects the invalid rows and converts the rest again, until all remaining rows fit.
-        let converted = loop {
-            if !invalid.is_empty() {
-                for (row, (column, reason)) in &invalid {
-                    self.reject(
-                        batch,
-                        remaining[*row] as usize,
-                        Some(column.clone()),
-                        cause,
-                        reason.clone(),
-                    )?;
-                }
-                let fits: BooleanArray =
-                    (0..current.num_rows()).map(|row| Some(!invalid.contains_key(&row))).collect();
-                current = filter_record_batch(&current, &fits)?;
-                let mut fits = fits.iter();
-                remaining.retain(|_| fits.next().flatten().unwrap_or(false));
-            }
-
-            let mut missing = 0;
-            match to_tensors::convert(&current, inputs, feeds, &mut missing)? {
-                Ok(converted) => {
-                    self.quarantine.passed().missing(missing);
-                    for values in converted.iter().filter(|values| values.unknown_categories > 0) {
-                        self.quarantine.passed().count_unknown(&values.spec.name, values.unknown_categories);
-                    }
-                    break converted;
-                }
-                Err(rows) => {
-                    invalid = rows;
-                    cause = Cause::Input;
-                }
-            }
-        };
+        let fed = batch.fed()?;
+        let (kept, invalid) = batch.output_types().convert_kept(batch.kept()?)?;
+        let (remaining, converted) = self.convert_valid_rows(batch, fed, invalid)?;
 
         let mut answers = PredictionCollector::new(&self.mapping.kept, self.lists());
         let mut answered = Vec::with_capacity(remaining.len());
@@ -263,6 +224,51 @@ impl RowScorer {
         let kept =
             if needs_no_filter { kept } else { take_record_batch(&kept, &UInt32Array::from(answered))? };
         answers.with_columns(kept).map(Some)
+    }
+
+    /// Rejects the invalid rows and converts the rest again, until all remaining rows fit. Returns their indexes in the
+    /// batch, and their values. `invalid` has the rows whose kept columns do not fit.
+    fn convert_valid_rows(
+        &self,
+        batch: &LocatedBatch,
+        mut current: RecordBatch,
+        mut invalid: InvalidRows,
+    ) -> Result<(Vec<u32>, Vec<InputValues<'_>>), RowsError> {
+        let mut remaining: Vec<u32> = (0..batch.len() as u32).collect();
+        let mut cause = Cause::ColumnType;
+        loop {
+            if !invalid.is_empty() {
+                for (row, (column, reason)) in &invalid {
+                    self.reject(
+                        batch,
+                        remaining[*row] as usize,
+                        Some(column.clone()),
+                        cause,
+                        reason.clone(),
+                    )?;
+                }
+                let fits: BooleanArray =
+                    (0..current.num_rows()).map(|row| Some(!invalid.contains_key(&row))).collect();
+                current = filter_record_batch(&current, &fits)?;
+                let mut fits = fits.iter();
+                remaining.retain(|_| fits.next().flatten().unwrap_or(false));
+            }
+
+            let mut missing = 0;
+            match to_tensors::convert(&current, self.model.inputs(), &self.mapping.feeds, &mut missing)? {
+                Ok(converted) => {
+                    self.quarantine.passed().missing(missing);
+                    for values in converted.iter().filter(|values| values.unknown_categories > 0) {
+                        self.quarantine.passed().count_unknown(&values.spec.name, values.unknown_categories);
+                    }
+                    return Ok((remaining, converted));
+                }
+                Err(rows) => {
+                    invalid = rows;
+                    cause = Cause::Input;
+                }
+            }
+        }
     }
 
     /// Rebuilds one request from its rows in the inference log, and scores it in a single run. Returns the

@@ -608,19 +608,8 @@ async fn score_part(
     let inputs = pipeline.model.inputs();
 
     let mapping = &scorer.mapping;
-    let mut warning = String::new();
-    let types = match plan.target.as_ref().and_then(|target| target.types.clone()) {
-        Some(types) => Arc::new(types),
-        None if plan.reads_database() => {
-            // A database's columns are not known when the run is planned, so its runs store no `fed`.
-            let order_warning = check_order(table_order.as_ref(), "", request)?;
-            let (types, mut warnings) = batch.choose_types(&source, &mapping.kept).await?.finish();
-            warnings.splice(..0, order_warning);
-            warning = batch.stored_warning(&warnings);
-            types
-        }
-        None => Arc::new(OutputTypes::float_widths(&batch.target).await?),
-    };
+    let (types, warning) =
+        part_types(request, batch, plan, &source, &mapping.kept, table_order.as_ref()).await?;
 
     let log = match (request.log.clone(), &request.signature) {
         (Some(log), Some(signature)) => {
@@ -640,20 +629,18 @@ async fn score_part(
     }
 
     let source = source.with_types(Arc::clone(&types));
-    let reported_at = Instant::now();
-    let kept = scorer.mapping.kept.len();
     let kept_columns = scorer.mapping.kept.clone();
     let with_column_name = |error| batch.with_column_name(error, &kept_columns);
 
     let mut writer = PartWriter {
         batch,
         part: part_name,
-        kept,
+        kept: kept_columns.len(),
         types: &types,
         sink: None,
         rows: 0,
         quarantine: &quarantine,
-        reported_at,
+        reported_at: Instant::now(),
     };
 
     score(source, scorer, threads, &mut writer).await.map_err(with_column_name)?;
@@ -668,12 +655,47 @@ async fn score_part(
         layout.notice().inspect(|notice| crate::log(notice));
     }
 
+    finish_part(batch, part_name, rows, &quarantine, &warning, log.as_deref()).await
+}
+
+/// Returns the types of the `kept` columns, and a warning about them, which may be empty.
+async fn part_types(
+    request: &WorkerRequest,
+    batch: &BatchJob,
+    plan: &Plan,
+    source: &Source,
+    kept: &[String],
+    table_order: Option<&TableOrder>,
+) -> Result<(Arc<OutputTypes>, String), Failure> {
+    match plan.target.as_ref().and_then(|target| target.types.clone()) {
+        Some(types) => Ok((Arc::new(types), String::new())),
+        None if plan.reads_database() => {
+            // A database's columns are not known when the run is planned, so its runs store no `fed`.
+            let order_warning = check_order(table_order, "", request)?;
+            let (types, mut warnings) = batch.choose_types(source, kept).await?.finish();
+            warnings.splice(..0, order_warning);
+            Ok((types, batch.stored_warning(&warnings)))
+        }
+        None => Ok((Arc::new(OutputTypes::float_widths(&batch.target).await?), String::new())),
+    }
+}
+
+/// Stages the bad rows of a part whose output is finished, and builds its result.
+async fn finish_part(
+    batch: &BatchJob,
+    part_name: &str,
+    rows: u64,
+    quarantine: &Quarantine,
+    warning: &str,
+    log: Option<&JobLog>,
+) -> Result<TaskOutput, Failure> {
     // SQLite allows one writer at a time, so the bad rows are staged only after the output is finished.
     if let Some(bad) = quarantine.finish()? {
         sink::stage_bad_rows(&batch.target, &batch.run, part_name, bad).await?;
     }
-    let warnings = [&warning].into_iter().chain(log.iter().flat_map(|log| &log.warnings));
-    let warning = Vec::from_iter(warnings.filter(|it| !it.is_empty()).map(String::as_str)).join(". Also, ");
+
+    let warnings = [warning].into_iter().chain(log.iter().flat_map(|log| &log.warnings).map(String::as_str));
+    let warning = Vec::from_iter(warnings.filter(|it| !it.is_empty())).join(". Also, ");
     let unknown_categories = UnknownCategories(quarantine.passed().unknown_categories());
     Ok(TaskOutput::Scored {
         rows,

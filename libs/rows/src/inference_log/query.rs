@@ -134,22 +134,7 @@ pub async fn write_query_result(
         return Err(RowsError::NothingRecorded);
     }
 
-    let others = [
-        ("feedback", &extra.rewards, InferenceLogRows::Rewards(Vec::new()), &[][..]),
-        ("shadows", &extra.shadows, InferenceLogRows::Shadows(Vec::new()), &["outputs"][..]),
-    ];
-    for (name, tables, empty_rows, required_columns) in others {
-        let Some(tables) = tables else { continue };
-        let is_needed = named.is_none() || sql.contains(name);
-        let mut table =
-            joined_or_empty(&context, if is_needed { tables } else { &[] }, &empty_rows, required_columns)
-                .await?;
-        if extra.is_limited && is_needed {
-            table = labels::from_models(context.read_table(table)?, recordings)?.into_view();
-        }
-        schemas.insert(name.to_owned(), table.schema());
-        add(&context, name, table)?;
-    }
+    add_feedback_and_shadows(&context, &mut schemas, sql, recordings, extra, named.is_none()).await?;
 
     // Opening the stored labels takes time, so other queries get only their columns.
     let labels = match for_labels {
@@ -175,34 +160,12 @@ pub async fn write_query_result(
         add(&context, "events", events_table::open(events)?)?;
     }
 
-    let mut notes = Vec::new();
-    for (name, schema) in schemas.iter_mut().filter(|(name, _)| sql.contains(name.as_str())) {
-        let rows = context.table(sql_identifier(name)).await?;
-        if let Some(merged) = Box::pin(merged_fields::merge(rows, sql, extra.keeps_nan)).await? {
-            add(&context, &sql_identifier(name), merged.table)?;
-            *schema = merged.listed;
-            notes.extend(merged.notes);
-        }
-    }
+    let mut notes = merge_fields(&context, &mut schemas, sql, extra.keeps_nan).await?;
 
     let state = context.state();
     let dialect = state.config().options().sql_parser.dialect;
     let mut statement = state.sql_to_statement(sql, &dialect)?;
-    let mut stars = Stars::new();
-    if let Statement::Statement(statement) = &mut statement {
-        let is_model = |name: &&str| recordings.iter().any(|recording| recording.model == *name);
-        shadowed::resolve(statement.as_mut(), BUILT_IN.into_iter().filter(is_model).collect());
-        let tables_with_row = schemas
-            .iter()
-            .filter(|(_, schema)| schema.index_of("row").is_ok())
-            .map(|(name, _)| name.as_str());
-        let tables_with_row = tables_with_row.chain([PREDICTIONS]).chain(label_tables.iter().copied());
-        let tables_with_row: HashSet<String> = tables_with_row.map(str::to_owned).collect();
-        for name in &label_tables {
-            label_joins::match_rows(statement.as_mut(), name, tables_with_row.clone());
-        }
-        stars = wildcards::expand_wildcards(statement.as_mut(), &schemas);
-    }
+    let stars = rewrite_statement(&mut statement, recordings, &schemas, &label_tables);
 
     if let Some(table) = &mut ground_truth {
         notes.extend(table.cover(&state, &statement, labels_name)?);
@@ -228,12 +191,91 @@ pub async fn write_query_result(
     if let Some(table) = &ground_truth {
         rows = Box::pin(table.fill(rows, &mut notes)).await?;
     }
+    write_rows(rows, &stars, extra, format, out, notes).await
+}
+
+/// Registers the tables `feedback` and `shadows`. Unless the query `opens_all` tables, one that it does not name is empty.
+async fn add_feedback_and_shadows(
+    context: &SessionContext,
+    schemas: &mut HashMap<String, SchemaRef>,
+    sql: &str,
+    recordings: &[LoggedTables],
+    extra: &ExtraTables,
+    opens_all: bool,
+) -> Result<(), RowsError> {
+    let others = [
+        ("feedback", &extra.rewards, InferenceLogRows::Rewards(Vec::new()), &[][..]),
+        ("shadows", &extra.shadows, InferenceLogRows::Shadows(Vec::new()), &["outputs"][..]),
+    ];
+    for (name, tables, empty_rows, required_columns) in others {
+        let Some(tables) = tables else { continue };
+        let is_needed = opens_all || sql.contains(name);
+        let mut table =
+            joined_or_empty(context, if is_needed { tables } else { &[] }, &empty_rows, required_columns)
+                .await?;
+        if extra.is_limited && is_needed {
+            table = labels::from_models(context.read_table(table)?, recordings)?.into_view();
+        }
+        schemas.insert(name.to_owned(), table.schema());
+        add(context, name, table)?;
+    }
+    Ok(())
+}
+
+/// Replaces each table of which the query needs merged fields. Returns notes about them.
+async fn merge_fields(
+    context: &SessionContext,
+    schemas: &mut HashMap<String, SchemaRef>,
+    sql: &str,
+    keeps_nan: bool,
+) -> Result<Vec<String>, RowsError> {
+    let mut notes = Vec::new();
+    for (name, schema) in schemas.iter_mut().filter(|(name, _)| sql.contains(name.as_str())) {
+        let rows = context.table(sql_identifier(name)).await?;
+        if let Some(merged) = Box::pin(merged_fields::merge(rows, sql, keeps_nan)).await? {
+            add(context, &sql_identifier(name), merged.table)?;
+            *schema = merged.listed;
+            notes.extend(merged.notes);
+        }
+    }
+    Ok(notes)
+}
+
+/// Resolves the names of hidden models, joins labels by row, and expands wildcards.
+fn rewrite_statement(
+    statement: &mut Statement,
+    recordings: &[LoggedTables],
+    schemas: &HashMap<String, SchemaRef>,
+    label_tables: &[&str],
+) -> Stars {
+    let Statement::Statement(statement) = statement else { return Stars::new() };
+    let is_model = |name: &&str| recordings.iter().any(|recording| recording.model == *name);
+    shadowed::resolve(statement.as_mut(), BUILT_IN.into_iter().filter(is_model).collect());
+    let tables_with_row =
+        schemas.iter().filter(|(_, schema)| schema.index_of("row").is_ok()).map(|(name, _)| name.as_str());
+    let tables_with_row = tables_with_row.chain([PREDICTIONS]).chain(label_tables.iter().copied());
+    let tables_with_row: HashSet<String> = tables_with_row.map(str::to_owned).collect();
+    for name in label_tables {
+        label_joins::match_rows(statement.as_mut(), name, tables_with_row.clone());
+    }
+    wildcards::expand_wildcards(statement.as_mut(), schemas)
+}
+
+/// Executes the query, and writes its rows to `out` with their structs flattened.
+async fn write_rows(
+    rows: DataFrame,
+    stars: &Stars,
+    extra: &ExtraTables,
+    format: Option<SinkFormat>,
+    out: &Path,
+    notes: Vec<String>,
+) -> Result<QuerySummary, RowsError> {
     let no_rows = RecordBatch::new_empty(Arc::clone(rows.schema().inner()));
-    let schema = flatten(no_rows, &stars, extra.keeps_nan)?.schema();
+    let schema = flatten(no_rows, stars, extra.keeps_nan)?.schema();
     let mut rows = rows.execute_stream().await.map_err(planning_error)?;
     let mut writer = Writer::new(format, &schema, out)?;
     while let Some(batch) = rows.next().await {
-        let batch = flatten(batch?, &stars, extra.keeps_nan)?;
+        let batch = flatten(batch?, stars, extra.keeps_nan)?;
         writer.write(if extra.floats_as_strings { format_floats(&batch)? } else { batch })?;
     }
 

@@ -129,6 +129,17 @@ fn quoted(classes: &[String]) -> String {
     format!("{}{}", formatted.join(", "), if classes.len() > NAMED_MAX { ", …" } else { "" })
 }
 
+/// `labels` has the most frequent first, and may repeat a label.
+fn two_most_frequent(labels: &[String]) -> Vec<String> {
+    let mut frequent = Vec::new();
+    for label in labels {
+        if frequent.len() < 2 && !frequent.contains(label) {
+            frequent.push(label.clone());
+        }
+    }
+    frequent
+}
+
 fn index_in(classes: &[String], class: &str) -> u16 {
     classes.iter().position(|known| known == class).map_or(NONE, |index| index as u16)
 }
@@ -472,14 +483,7 @@ impl<'a> QueryReader<'a> {
         let Version { model, labels, is_multiclass, .. } = version;
         let mut notes = Vec::new();
 
-        // The two most frequent labels.
-        let mut frequent = Vec::new();
-        for label in labels {
-            if frequent.len() < 2 && !frequent.contains(label) {
-                frequent.push(label.clone());
-            }
-        }
-
+        let frequent = two_most_frequent(labels);
         let spellings = sorted(frequent.iter().chain(&model.known));
         let requested_positive =
             self.query.positive.as_ref().and_then(|class| respelled(&[plain(class)], &spellings).pop());
@@ -501,32 +505,12 @@ impl<'a> QueryReader<'a> {
         let model_positive = model_positive.or_else(|| class_by_column(column?));
         let model_negative = model.known.iter().find(|class| Some(*class) != model_positive.as_ref());
         let other_label = |than: &String| frequent.iter().find(|label| *label != than).cloned();
-        let mut has_score_classes = true;
-        let positive =
-            match (requested_positive.clone().or_else(|| model_positive.clone()), model_negative, column) {
-                (Some(positive), ..) => positive,
-                (None, Some(negative), _) if !is_multiclass => {
-                    other_label(negative).unwrap_or_else(|| format!("not {negative}"))
-                }
-                (None, _, Some(column)) if !is_multiclass && are_indexes(&frequent, 2) => column.to_string(),
-                (None, _, Some(column)) if !is_multiclass => {
-                    let in_order = sorted(&frequent);
-                    let implied =
-                        implied_positive([0, 1].map(|at| in_order.get(at).map(String::as_str)), missing);
-                    let index =
-                        if in_order.iter().any(|label| is_word(label)) { implied } else { Some(column) };
-                    has_score_classes = index.is_some();
-                    let positive = in_order
-                        .get(index.unwrap_or(column))
-                        .or_else(|| in_order.last())
-                        .cloned()
-                        .unwrap_or_default();
-                    notes.extend(has_score_classes.then(|| {
-                        format!("High scores are taken to mean '{positive}'; `positive` sets this.")
-                    }));
-                    positive
-                }
-                _ => return Err(version.unnamed_scores()),
+        let (positive, has_score_classes) =
+            match requested_positive.clone().or_else(|| model_positive.clone()) {
+                Some(positive) => (positive, true),
+                None => version
+                    .infer_positive(&frequent, model_negative, column, missing, &mut notes)
+                    .ok_or_else(|| version.unnamed_scores())?,
             };
 
         if missing.is_some_and(|missing| are_same(&plain(missing), &positive)) {
@@ -548,45 +532,13 @@ impl<'a> QueryReader<'a> {
 
         // Checks that the labels fit the two chosen classes.
         let classes = [negative, positive.clone()];
-        let is_foreign = |label: &String| !classes.contains(label);
-        let is_known = labels.contains(&positive) || model.has(&positive);
-        if requested_positive.is_some() && !is_known && frequent.len() > 1 {
-            return Err(format!(
-                "positive: no label is '{positive}'; the labels are {}",
-                quoted(&sorted(labels))
-            ));
+        if let Some(reason) =
+            version.label_error(&classes, &frequent, requested_positive.is_some(), model_positive.is_some())
+        {
+            return Err(reason);
         }
 
-        let is_unrelated =
-            labels.iter().all(|label| !model.has(label) && (model_positive.is_none() || *label != positive));
-        if *is_multiclass && is_unrelated && !model.known.is_empty() {
-            return Err(format!(
-                "{}; `labels.query` can rename the labels",
-                version.mismatch(&sorted(labels))
-            ));
-        }
-        if !is_multiclass && frequent.iter().any(is_foreign) {
-            let advice = if sorted(labels).len() > 2 && !is_unrelated {
-                "a binary version cannot be measured on more classes; `labels.query` can leave out or rename the other labels"
-            } else {
-                "set `positive` to the label that a high score stands for"
-            };
-            return Err(format!("{}; {advice}", version.mismatch(&sorted(labels))));
-        }
-
-        if let Some(model_positive) = model_positive.as_ref().filter(|class| **class != positive) {
-            notes
-                .push(format!("The label '{positive}' is taken to be the model's class '{model_positive}'."));
-        }
-
-        let foreign_labels = sorted(labels.iter().filter(|label| !is_multiclass && is_foreign(label)));
-        if !foreign_labels.is_empty() {
-            notes.push(format!(
-                "The labels {} are neither {} and are left out.",
-                quoted(&foreign_labels),
-                quoted(&classes).replace("', '", "' nor '")
-            ));
-        }
+        version.add_label_notes(&mut notes, &classes, model_positive.as_ref());
 
         let model_positive = model_positive.unwrap_or(positive);
         let reason = (!has_positive).then(|| no_positive(classes.each_ref().map(String::as_str)));
@@ -767,6 +719,98 @@ struct Version<'a> {
 }
 
 impl Version<'_> {
+    /// The positive class, if neither the query nor the model names it, and whether the score is known to belong to it.
+    /// `frequent` has the two most frequent labels.
+    fn infer_positive(
+        &self,
+        frequent: &[String],
+        model_negative: Option<&String>,
+        column: Option<usize>,
+        missing: Option<&str>,
+        notes: &mut Vec<String>,
+    ) -> Option<(String, bool)> {
+        if self.is_multiclass {
+            return None;
+        }
+        if let Some(negative) = model_negative {
+            let other = frequent.iter().find(|label| *label != negative).cloned();
+            return Some((other.unwrap_or_else(|| format!("not {negative}")), true));
+        }
+        let column = column?;
+        if are_indexes(frequent, 2) {
+            return Some((column.to_string(), true));
+        }
+
+        let in_order = sorted(frequent);
+        let implied = implied_positive([0, 1].map(|at| in_order.get(at).map(String::as_str)), missing);
+        let index = if in_order.iter().any(|label| is_word(label)) { implied } else { Some(column) };
+        let positive =
+            in_order.get(index.unwrap_or(column)).or_else(|| in_order.last()).cloned().unwrap_or_default();
+        if index.is_some() {
+            notes.push(format!("High scores are taken to mean '{positive}'; `positive` sets this."));
+        }
+        Some((positive, index.is_some()))
+    }
+
+    /// The reason why the labels do not fit the negative and the positive class, which the query may have requested.
+    fn label_error(
+        &self,
+        classes: &[String; 2],
+        frequent: &[String],
+        is_requested: bool,
+        has_model_positive: bool,
+    ) -> Option<String> {
+        let Self { model, labels, is_multiclass, .. } = self;
+        let [_, positive] = classes;
+        let is_foreign = |label: &String| !classes.contains(label);
+        let is_known = labels.contains(positive) || model.has(positive);
+        if is_requested && !is_known && frequent.len() > 1 {
+            return Some(format!(
+                "positive: no label is '{positive}'; the labels are {}",
+                quoted(&sorted(labels))
+            ));
+        }
+
+        let is_unrelated =
+            labels.iter().all(|label| !model.has(label) && (!has_model_positive || label != positive));
+        if *is_multiclass && is_unrelated && !model.known.is_empty() {
+            return Some(format!("{}; `labels.query` can rename the labels", self.mismatch(&sorted(labels))));
+        }
+        if !is_multiclass && frequent.iter().any(is_foreign) {
+            let advice = if sorted(labels).len() > 2 && !is_unrelated {
+                "a binary version cannot be measured on more classes; `labels.query` can leave out or rename the other labels"
+            } else {
+                "set `positive` to the label that a high score stands for"
+            };
+            return Some(format!("{}; {advice}", self.mismatch(&sorted(labels))));
+        }
+        None
+    }
+
+    /// Notes the labels that are renamed or left out. The model calls the second of `classes` `model_positive`.
+    fn add_label_notes(
+        &self,
+        notes: &mut Vec<String>,
+        classes: &[String; 2],
+        model_positive: Option<&String>,
+    ) {
+        let [_, positive] = classes;
+        if let Some(model_positive) = model_positive.filter(|class| *class != positive) {
+            notes
+                .push(format!("The label '{positive}' is taken to be the model's class '{model_positive}'."));
+        }
+
+        let foreign_labels =
+            sorted(self.labels.iter().filter(|label| !self.is_multiclass && !classes.contains(label)));
+        if !foreign_labels.is_empty() {
+            notes.push(format!(
+                "The labels {} are neither {} and are left out.",
+                quoted(&foreign_labels),
+                quoted(classes).replace("', '", "' nor '")
+            ));
+        }
+    }
+
     fn add_score_notes(
         &self,
         reading: &mut VersionReader,

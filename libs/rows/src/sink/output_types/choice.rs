@@ -48,11 +48,7 @@ impl TypeChoice {
         source: &Source,
         kept: KeptColumns<'_>,
     ) -> Result<Self, RowsError> {
-        let destination = match &target.destination {
-            Destination::Folder(name) | Destination::File(name) => name.clone(),
-            Destination::Table(table) => table.to_string(),
-            Destination::Stdout => "standard output".to_owned(),
-        };
+        let destination = destination_name(target);
         let mut existing = ExistingColumns::read(target).await?;
         let kind = existing.kind;
         let is_folder = matches!(kind, Kind::Folder { .. });
@@ -109,25 +105,7 @@ impl TypeChoice {
                 continue;
             }
 
-            let declared = declared_type(&existing, &column);
-            if let Some(to) = declared.clone() {
-                types.conversions.insert(name.clone(), Conversion::new(to, is_partition));
-            }
-
-            let stays_text = is_folder
-                && column.has_cells
-                && kept.text.iter().any(|it| it.to_lowercase() == name.to_lowercase());
-            if let Some(to) =
-                destination_type.filter(|to| !stays_text && takes_destination_type(&existing, &column, to))
-            {
-                let is_certain = always_converts(column.data_type, to) || column.has_cells && to.is_string();
-                let chosen = if is_folder && !is_certain { &mut unverified } else { &mut types };
-                let declared = if is_partition { None } else { declared };
-                chosen.conversions.insert(
-                    name.clone(),
-                    Conversion { declared, ..Conversion::new(to.clone(), is_partition) },
-                );
-            }
+            add_conversion(&existing, &column, is_partition, kept.text, &mut types, &mut unverified);
         }
 
         if kind == Kind::Delta || is_folder && !kept.are_named {
@@ -186,6 +164,48 @@ impl TypeChoice {
         warnings.extend(messages::disputed(&Vec::from_iter(&disputed), types.are_named));
         warnings.extend(losses);
         (Arc::new(types), warnings)
+    }
+}
+
+fn destination_name(target: &SinkTarget) -> String {
+    match &target.destination {
+        Destination::Folder(name) | Destination::File(name) => name.clone(),
+        Destination::Table(table) => table.to_string(),
+        Destination::Stdout => "standard output".to_owned(),
+    }
+}
+
+/// Converts the column to its declared type or to the destination's, if either applies. A conversion that may fail for a
+/// folder goes to `unverified`. `text` has the columns that the user wants as text.
+fn add_conversion(
+    existing: &ExistingColumns,
+    column: &SourceColumn<'_>,
+    is_partition: bool,
+    text: &[String],
+    types: &mut OutputTypes,
+    unverified: &mut OutputTypes,
+) {
+    let declared = declared_type(existing, column);
+    if let Some(to) = declared.clone() {
+        types.conversions.insert(column.name.clone(), Conversion::new(to, is_partition));
+    }
+
+    let is_folder = matches!(existing.kind, Kind::Folder { .. });
+    let stays_text = is_folder
+        && column.has_cells
+        && text.iter().any(|it| it.to_lowercase() == column.name.to_lowercase());
+    if let Some(to) = existing
+        .types
+        .get(column.name)
+        .filter(|to| !stays_text && takes_destination_type(existing, column, to))
+    {
+        let is_certain = always_converts(column.data_type, to) || column.has_cells && to.is_string();
+        let chosen = if is_folder && !is_certain { unverified } else { types };
+        let declared = if is_partition { None } else { declared };
+        chosen.conversions.insert(
+            column.name.clone(),
+            Conversion { declared, ..Conversion::new(to.clone(), is_partition) },
+        );
     }
 }
 

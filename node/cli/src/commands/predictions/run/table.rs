@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use starling_connectors::lookups::LookedUpColumns;
+use starling_engine::EngineOptions;
 use starling_rows::RowsError;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, RowScorer, score};
@@ -39,12 +40,7 @@ pub(super) async fn run_to_the_end(
     quarantine: Arc<Quarantine>,
     loaded: &OnceLock<Arc<LocalScorer>>,
 ) -> Result<(), CliError> {
-    if args.uses_model_file() && !args.version.is_empty() {
-        return Err(CliError::Local(format!(
-            "--version is for a deployed model, but '{}' is a file or folder; leave it out, or run the command in another folder",
-            args.model
-        )));
-    }
+    refuse_version_of_file(&args)?;
     if args.streams_lines() {
         return lines::score_lines(create_scorer(server, &args).await?, args.max_errors).await;
     }
@@ -63,11 +59,7 @@ pub(super) async fn run_to_the_end(
 
     // `--factors` adds SHAP values to the predictions.
     let factors = FactorPlan::new(&args.factors, server, deployed).await?;
-    let version = factors.as_ref().and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
-    let cluster_options =
-        ClusterModelOptions { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
-    let model = open_model::open(args.model_to_open(), cluster_options, runtime_options).await?;
-    let model = Arc::new(model.with_call_options(&args.call_options()).map_err(CliError::Local)?);
+    let model = load_model(server, &args, factors.as_ref(), runtime_options).await?;
     let _ = loaded.set(Arc::clone(&model));
 
     // `--query` without `--from` reads the inference log into a temporary file, which is deleted on return.
@@ -77,36 +69,10 @@ pub(super) async fn run_to_the_end(
     };
     args.from.extend(recorded.iter().map(|file| file.path().display().to_string()));
     let pipeline = Pipeline { model: Arc::clone(&model) as _, options: args.options() };
-    let limit = row_limit(&args);
-    let apply_limit = |rows: u64| limit.map_or(rows, |max| rows.min(max as u64));
-
-    let csv = args.csv_options()?;
-    let keeps_texts = target.as_ref().is_some_and(SinkTarget::is_text_format);
-    let unfiltered = pipeline.selection(args.from, &args.text);
-    let selection =
-        Selection { filter: args.r#where, query: args.query, limit, csv, keeps_texts, ..unfiltered };
-    for input_paths in [&selection.from[..], std::slice::from_ref(&args.model), &args.other_files] {
-        require_separate(input_paths, target.as_ref(), &quarantine).await?;
-    }
-
-    if let Some(target) = target.as_ref().filter(|target| target.is_existing_table()) {
-        starling_rows::sink::require_free(target).await?;
-    }
-
-    let source = Source::open(&selection, Arc::clone(&quarantine)).await?;
-    for note in source.notes() {
-        output::note(note);
-    }
+    let (selection, source) = open_input(&args, &pipeline, target.as_ref(), &quarantine).await?;
 
     model.check_batching(output::note);
-    let mut scorer = match (pipeline.scorer(&source, &LookedUpColumns::default(), &quarantine), deployed_name)
-    {
-        // The table may lack inputs that the cluster looks up in a feature store. Ask for their names, and retry.
-        (Err(_), Some(name)) => {
-            pipeline.scorer(&source, &open_model::looked_up_inputs(server, &name).await, &quarantine)?
-        }
-        (scorer, _) => scorer?,
-    };
+    let mut scorer = map_columns(server, deployed_name.as_deref(), &pipeline, &source, &quarantine).await?;
 
     let explained = match factors {
         None => None,
@@ -123,20 +89,19 @@ pub(super) async fn run_to_the_end(
     let kept = KeptColumns { names: &scorer.mapping.kept, are_named: args.keep.is_some(), text: &args.text };
     let types = Box::pin(output_types(&target, &source, &selection, kept)).await?;
     let source = source.with_types(Arc::clone(&types));
+    let apply_limit = |rows: u64| selection.limit.map_or(rows, |max| rows.min(max as u64));
     let progress = RunProgress::new(
         source.known_rows().map(apply_limit),
         Box::new(source.share_read()),
         Arc::clone(&quarantine),
     );
-    let kept = scorer.mapping.kept.len();
-    let allows_empty = args.allow_empty;
     let writer = PredictionWriter {
         target,
-        allows_empty,
+        allows_empty: args.allow_empty,
         model: &model,
         quarantine: &quarantine,
         types,
-        kept,
+        kept: scorer.mapping.kept.len(),
         sink: None,
         progress,
         rows: 0,
@@ -146,6 +111,79 @@ pub(super) async fn run_to_the_end(
         explained.warn_of_failures();
     }
     Ok(())
+}
+
+fn refuse_version_of_file(args: &RunArgs) -> Result<(), CliError> {
+    if args.uses_model_file() && !args.version.is_empty() {
+        return Err(CliError::Local(format!(
+            "--version is for a deployed model, but '{}' is a file or folder; leave it out, or run the command in another folder",
+            args.model
+        )));
+    }
+    Ok(())
+}
+
+async fn load_model(
+    server: &str,
+    args: &RunArgs,
+    factors: Option<&FactorPlan>,
+    runtime_options: EngineOptions,
+) -> Result<Arc<LocalScorer>, CliError> {
+    let version = factors.and_then(|factors| factors.version.as_ref()).unwrap_or(&args.version);
+    let cluster_options =
+        ClusterModelOptions { server, version, trusts_code: args.trust_code, max_batch: args.max_batch };
+    let model = open_model::open(args.model_to_open(), cluster_options, runtime_options).await?;
+    Ok(Arc::new(model.with_call_options(&args.call_options()).map_err(CliError::Local)?))
+}
+
+/// Opens the selected rows, after checking that the output is free and would overwrite no input.
+async fn open_input(
+    args: &RunArgs,
+    pipeline: &Pipeline,
+    target: Option<&SinkTarget>,
+    quarantine: &Arc<Quarantine>,
+) -> Result<(Selection, Source), CliError> {
+    let csv = args.csv_options()?;
+    let keeps_texts = target.is_some_and(SinkTarget::is_text_format);
+    let unfiltered = pipeline.selection(args.from.clone(), &args.text);
+    let selection = Selection {
+        filter: args.r#where.clone(),
+        query: args.query.clone(),
+        limit: row_limit(args),
+        csv,
+        keeps_texts,
+        ..unfiltered
+    };
+    for input_paths in [&selection.from[..], std::slice::from_ref(&args.model), &args.other_files] {
+        require_separate(input_paths, target, quarantine).await?;
+    }
+
+    if let Some(target) = target.filter(|target| target.is_existing_table()) {
+        starling_rows::sink::require_free(target).await?;
+    }
+
+    let source = Source::open(&selection, Arc::clone(quarantine)).await?;
+    for note in source.notes() {
+        output::note(note);
+    }
+    Ok((selection, source))
+}
+
+/// Maps the columns of the source to the model's inputs.
+async fn map_columns(
+    server: &str,
+    deployed_name: Option<&str>,
+    pipeline: &Pipeline,
+    source: &Source,
+    quarantine: &Arc<Quarantine>,
+) -> Result<RowScorer, RowsError> {
+    match (pipeline.scorer(source, &LookedUpColumns::default(), quarantine), deployed_name) {
+        // The table may lack inputs that the cluster looks up in a feature store. Ask for their names, and retry.
+        (Err(_), Some(name)) => {
+            pipeline.scorer(source, &open_model::looked_up_inputs(server, name).await, quarantine)
+        }
+        (scorer, _) => scorer,
+    }
 }
 
 fn row_limit(args: &RunArgs) -> Option<usize> {

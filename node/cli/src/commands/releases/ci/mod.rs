@@ -29,7 +29,7 @@ use starling_resources::percent::Percent;
 use starling_rows::compare::{Differences, ModelPair, OutputDifferences};
 use starling_rows::mapping::{MapOptions, plan};
 use starling_rows::model::{RowModel, Tensor};
-use starling_rows::quality::ScoreCollector;
+use starling_rows::quality::{MeasuredOutputs, ScoreCollector};
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{RowReceiver, score};
 use starling_rows::source::Source;
@@ -190,11 +190,7 @@ async fn run_checks(server: &str, args: CiArgs) -> Result<(), CliError> {
 /// Loads the model and the live version, and adds each check that applies to the report: signature, speed, engines,
 /// predictions, quality and finite outputs.
 async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Report) -> Result<(), CliError> {
-    // Weights in external files are not allowed, because a node has only the files that were pushed.
-    let runtime_options = EngineOptions { has_external_data: false, ..runtime_options(Device::Cpu)? };
-    let runtime_loaded = tokio::task::spawn_blocking(EngineContext::find_and_load).await;
-    let runtime_loaded = runtime_loaded.map_err(|error| CliError::Local(error.to_string()))?;
-    runtime_loaded.map_err(|error| CliError::Local(error.to_string()))?;
+    let runtime_options = load_runtime().await?;
 
     // Temporary files are deleted when this function returns.
     let pushed = NamedTempFile::new()
@@ -207,23 +203,11 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         }
     };
 
-    let outputs = &candidate.signature().outputs;
-    let classes = candidate.model().classes();
-    let score = args.score.as_deref();
-    let target = if args.labels.is_some() { limits::measured_target(outputs, classes, score)? } else { None };
-    let measured = target.map_or_else(|| limits::measured_outputs(outputs, classes, score), Ok);
-    let mut measured = measured.map_err(|reason| CliError::Local(format!("--score: {reason}")))?;
-    let is_detector = candidate.model().is_detector;
-    if is_detector {
-        // A detector's score has no known threshold, so its class counts with `--score` too.
-        measured.class = targets::class_output(outputs);
-    }
-    let named_score = if target.is_some() { None } else { measured.score };
-    let score_classes = named_score.map(|(output, _)| limits::score_classes(classes, &outputs[output]));
+    let measured = choose_measured_outputs(&candidate, args)?;
 
-    // `finite` notices NaN and infinite outputs in every run of `watched_candidate`.
+    // `finite` notices NaN and infinite outputs in every run of `watched`.
     let finite = Arc::new(FiniteOutputs::default());
-    let watched_candidate = finite.watch(Arc::clone(&candidate).for_replay());
+    let watched = finite.watch(Arc::clone(&candidate).for_replay());
 
     // Without `--against`, the model name is empty. An empty `version` selects the live version.
     let (server, name) =
@@ -240,7 +224,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         )?,
     };
 
-    let pair = live.clone().map(|live| Pair::new(live.for_replay(), watched_candidate.clone(), args));
+    let pair = live.clone().map(|live| Pair::new(live.for_replay(), watched.clone(), args));
 
     // If the versions cannot be compared, the remaining checks run as if there were no live version.
     let (live, pair) = match pair.transpose() {
@@ -265,13 +249,7 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
 
     // Compare the compiled model with its Python original. A precompiled file (`Trees`) has no original.
     if candidate.model().has_compiled_code() && !matches!(ModelKind::new(&model.path), Ok(ModelKind::Trees)) {
-        let in_python = LocalArtifact::read_with_options(
-            &model.path,
-            &[],
-            args.sample.as_deref(),
-            &args.options.in_python(),
-        )?
-        .with_sample_predictions(args.sample_predictions.as_deref())?;
+        let in_python = pack_for_python(&model.path, args)?;
         let rows = single_rows(&candidate, rows.as_ref(), logged.as_ref(), REQUESTS_MAX).await?;
         report.add(Box::pin(engines::check(&candidate, in_python, runtime_options, rows)).await?);
     }
@@ -280,34 +258,100 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
         report.add(compare_with_live(pair, logged.as_ref(), rows.iter().chain(&labelled)).await?);
     }
 
-    if let Some(Rows { file, options }) = &labelled {
-        let (model, mut quality) = ScoreCollector::from_model(watched_candidate.clone(), measured);
-        quality.set_score_classes(&score_classes.unwrap_or_default());
-        quality.is_detector = is_detector;
-        quality.set_positive(args.positive.as_deref());
-        let refused = score_file(model, file, options, &mut quality).await;
-        let refused = refused.map_err(explain_labels_error)?;
-        for limit in args.min.iter().chain(&args.max) {
-            report.add(limit.check(&quality, refused.first().as_deref()));
-        }
+    if let Some(labelled) = &labelled {
+        check_quality(&candidate, watched.clone(), measured, labelled, args, report).await?;
     }
 
+    let has_live = live.is_some();
+    let failure = check_finite(&finite, &candidate, &*watched, rows.as_ref(), logged.as_ref(), has_live);
+    if let Some(failure) = failure.await? {
+        report.add(failure);
+    }
+    Ok(())
+}
+
+async fn load_runtime() -> Result<EngineOptions, CliError> {
+    // Weights in external files are not allowed, because a node has only the files that were pushed.
+    let runtime_options = EngineOptions { has_external_data: false, ..runtime_options(Device::Cpu)? };
+    let runtime_loaded = tokio::task::spawn_blocking(EngineContext::find_and_load).await;
+    let runtime_loaded = runtime_loaded.map_err(|error| CliError::Local(error.to_string()))?;
+    runtime_loaded.map_err(|error| CliError::Local(error.to_string()))?;
+    Ok(runtime_options)
+}
+
+/// The outputs whose quality is measured.
+struct Measured {
+    outputs: MeasuredOutputs,
+    /// The class of each column of the score. Empty if they are unknown.
+    score_classes: Vec<String>,
+}
+
+fn choose_measured_outputs(candidate: &LocalScorer, args: &CiArgs) -> Result<Measured, CliError> {
+    let outputs = &candidate.signature().outputs;
+    let classes = candidate.model().classes();
+    let score = args.score.as_deref();
+    let target = if args.labels.is_some() { limits::measured_target(outputs, classes, score)? } else { None };
+    let measured = target.map_or_else(|| limits::measured_outputs(outputs, classes, score), Ok);
+    let mut measured = measured.map_err(|reason| CliError::Local(format!("--score: {reason}")))?;
+    if candidate.model().is_detector {
+        // A detector's score has no known threshold, so its class counts with `--score` too.
+        measured.class = targets::class_output(outputs);
+    }
+    let named_score = if target.is_some() { None } else { measured.score };
+    let score_classes = named_score.map(|(output, _)| limits::score_classes(classes, &outputs[output]));
+    Ok(Measured { outputs: measured, score_classes: score_classes.unwrap_or_default() })
+}
+
+/// Packs the model so that it runs in Python, without being compiled.
+fn pack_for_python(model: &Path, args: &CiArgs) -> Result<LocalArtifact, CliError> {
+    let artifact =
+        LocalArtifact::read_with_options(model, &[], args.sample.as_deref(), &args.options.in_python())?;
+    artifact.with_sample_predictions(args.sample_predictions.as_deref())
+}
+
+/// Scores the labelled rows, and adds a check for each limit.
+async fn check_quality(
+    candidate: &LocalScorer,
+    watched_candidate: Arc<dyn RowModel>,
+    measured: Measured,
+    labelled: &Rows<'_>,
+    args: &CiArgs,
+    report: &mut Report,
+) -> Result<(), CliError> {
+    let (model, mut quality) = ScoreCollector::from_model(watched_candidate, measured.outputs);
+    quality.set_score_classes(&measured.score_classes);
+    quality.is_detector = candidate.model().is_detector;
+    quality.set_positive(args.positive.as_deref());
+    let refused = score_file(model, labelled.file, &labelled.options, &mut quality).await;
+    let refused = refused.map_err(explain_labels_error)?;
+    for limit in args.min.iter().chain(&args.max) {
+        report.add(limit.check(&quality, refused.first().as_deref()));
+    }
+    Ok(())
+}
+
+/// Returns a failed check if any output was NaN or infinite. `rows` are those of `--requests`.
+async fn check_finite(
+    finite: &FiniteOutputs,
+    candidate: &Arc<LocalScorer>,
+    watched_candidate: &dyn RowModel,
+    rows: Option<&Rows<'_>>,
+    logged: Option<&LoggedRows>,
+    has_live: bool,
+) -> Result<Option<Check>, CliError> {
     // The check for NaN and infinite outputs needs predictions. Make them now if the checks above have not.
-    let has_unscored_requests = live.is_none() && args.requests.is_some();
+    let has_unscored_requests = !has_live && rows.is_some();
     let mut scored_rows = "the given rows";
     if !finite.has_run() || has_unscored_requests {
-        if args.requests.is_none() {
+        if rows.is_none() {
             scored_rows = "its sample, or a made-up row; --labels, or --requests with --max-latency, gives it real rows";
         }
-        let rows = real_or_synthetic_rows(&candidate, rows.as_ref(), logged.as_ref()).await?;
+        let rows = real_or_synthetic_rows(candidate, rows, logged).await?;
         // A model may reject a synthetic row, which is not a failure.
         tokio::task::block_in_place(|| rows.into_iter().for_each(|row| drop(watched_candidate.run(row))));
     }
 
-    if let Some(failure) = finite.failure(scored_rows) {
-        report.add(failure);
-    }
-    Ok(())
+    Ok(finite.failure(scored_rows))
 }
 
 /// Checks that a rollout could replace the `downloaded` version by the candidate. Returns `None` if the candidate
