@@ -7,13 +7,11 @@ use std::sync::Arc;
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
+use starling_tensors::missing::{SENT_INPUT, Substitute};
 use starling_tensors::names::letters;
 
 use crate::RowsError;
-use crate::inference_log::parameters::PARAMETERS_INPUT;
-use starling_tensors::missing::{SENT_INPUT, Substitute};
-
-use crate::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
+use crate::model::{ColumnSpec, Element, PARAMETERS_INPUT, RowModel, RunFailure, Tensor};
 use crate::scoring::RowReceiver;
 use crate::sink::as_json;
 

@@ -26,6 +26,7 @@ pub mod pretty_table;
 pub mod quality;
 pub mod quarantine;
 pub mod sample;
+pub mod scored_runs;
 pub mod scoring;
 pub mod single_request;
 pub mod sink;

@@ -11,6 +11,9 @@ use starling_tensors::bytes_elements;
 use starling_tensors::categories::KnownCategories;
 use starling_tensors::missing::Substitute;
 
+/// Name of the optional input with the parameters of each row's request, and of its column.
+pub const PARAMETERS_INPUT: &str = "starling_parameters";
+
 /// An input or output of a model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColumnSpec {

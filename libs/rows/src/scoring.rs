@@ -17,11 +17,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use crate::RowsError;
-use crate::inference_log::scored_runs::{RunLog, log_run};
 use crate::mapping::to_tensors::{self, InputValues, InvalidRows};
 use crate::mapping::{InputColumns, Mapping, NeededKeys, from_tensors};
 use crate::model::{ColumnSpec, RowModel, RunFailure, Tensor};
 use crate::quarantine::{BadRow, Cause, Quarantine};
+use crate::scored_runs::{RunLog, log_run};
 use crate::source::{LocatedBatch, RowStream, Source};
 
 /// Largest size of the inputs for one run: many rows of numbers, or a few images.

@@ -10,9 +10,9 @@ use starling_jobs::{CallOptions, Job};
 use starling_monitoring::inference_log::batch_entries::{BatchLog, BatchLogSettings, BatchRows};
 use starling_monitoring::inference_log::{Capture, names};
 use starling_rows::RowsError;
-use starling_rows::inference_log::scored_runs::{RunLog, ScoredRun, require_loggable};
 use starling_rows::mapping::{InputColumns, Mapping};
 use starling_rows::model::{ColumnSpec, Tensor};
+use starling_rows::scored_runs::{RunLog, ScoredRun, require_loggable};
 use starling_rows::source::Source;
 
 use crate::scoring::table_request;

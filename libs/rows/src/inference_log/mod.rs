@@ -22,7 +22,6 @@ pub mod replay;
 mod requests;
 pub mod reruns;
 pub mod scan;
-pub mod scored_runs;
 mod search;
 mod shadowed;
 pub mod table;

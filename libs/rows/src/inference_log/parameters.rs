@@ -11,10 +11,7 @@ use starling_tensors::bytes_elements;
 
 use super::column_names::{decode_suffixed, folded};
 use crate::RowsError;
-use crate::model::{ColumnSpec, Element, RowModel, RunFailure, Tensor};
-
-/// Name of the input, and of its column.
-pub const PARAMETERS_INPUT: &str = "starling_parameters";
+use crate::model::{ColumnSpec, Element, PARAMETERS_INPUT, RowModel, RunFailure, Tensor};
 
 /// Makes the input from logged columns, each with its name. A name occurs once for each of its types.
 pub(crate) fn as_input<'a>(

@@ -22,10 +22,10 @@ use super::windows::Window;
 use super::{ReplayedModel, SkipReason, SkippedRows};
 use crate::RowsError;
 use crate::compare::own_input_name;
-use crate::inference_log::parameters::{self, PARAMETERS_INPUT};
+use crate::inference_log::parameters;
 use crate::inference_log::scan::{LogBatch, LogField, LogFiles};
 use crate::mapping::InputColumns;
-use crate::model::{ColumnSpec, Element, RowModel};
+use crate::model::{ColumnSpec, Element, PARAMETERS_INPUT, RowModel};
 
 pub(super) struct Feeds<'a> {
     inputs: &'a [ColumnSpec],
