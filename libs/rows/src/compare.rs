@@ -39,7 +39,7 @@ pub struct ModelPair {
 }
 
 /// The name that a model has for an input of [`ModelPair::separate`].
-pub(crate) fn own_input_name(name: &str) -> &str {
+pub fn own_input_name(name: &str) -> &str {
     name.strip_suffix(SECOND_INPUT_SUFFIX).unwrap_or(name)
 }
 
@@ -300,7 +300,7 @@ fn differences(one: &ArrayRef, other: &ArrayRef) -> Result<Vec<f64>, RowsError> 
 }
 
 /// The numbers of a column, with lists joined together; `None` if it holds anything else.
-pub(crate) fn numbers(column: &ArrayRef) -> Option<Vec<f64>> {
+pub fn numbers(column: &ArrayRef) -> Option<Vec<f64>> {
     if let Some(lists) = column.as_list_opt::<i32>() {
         let offsets = lists.value_offsets();
         let first = *offsets.first()? as usize;

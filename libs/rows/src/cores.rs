@@ -11,13 +11,13 @@ static CORES: LazyLock<usize> =
     LazyLock::new(|| thread::available_parallelism().map_or(1, NonZeroUsize::get));
 
 /// Number of cores that this process may use.
-pub(crate) fn count() -> usize {
+pub fn count() -> usize {
     *CORES
 }
 
 /// Applies `work` to each item, on as many threads as there are cores. The results keep the order of the
 /// items.
-pub(crate) fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
+pub fn parallel_map<T: Send, R: Send>(items: Vec<T>, work: impl Fn(T) -> R + Sync) -> Vec<R> {
     let threads = count().min(items.len());
     let items = Mutex::new(items.into_iter().enumerate());
     let work_on_some = || {

@@ -139,7 +139,7 @@ impl RowsError {
     }
 
     /// Like `Refused`, for a `message` that has values or column names from a table.
-    pub(crate) fn quoting(description: impl Into<String>, message: impl ToString) -> Self {
+    pub fn quoting(description: impl Into<String>, message: impl ToString) -> Self {
         Self::Unusable(Reason::quoting(description, message))
     }
 
@@ -148,12 +148,12 @@ impl RowsError {
     }
 
     /// A library or a store refuses a file or an address, with this message.
-    pub(crate) fn rejected(path: impl ToString, message: impl ToString) -> Self {
+    pub fn rejected(path: impl ToString, message: impl ToString) -> Self {
         Self::file(path, quoting("it cannot be read or written", message.to_string()))
     }
 
     /// `message` is the reply of a store or a library.
-    pub(crate) fn storage(path: impl ToString, message: impl ToString) -> Self {
+    pub fn storage(path: impl ToString, message: impl ToString) -> Self {
         let message = message.to_string();
         // S3 and Google use the first code, Azure the second.
         if ["<Code>NoSuchBucket<", "<Code>ContainerNotFound<"].iter().any(|code| message.contains(code)) {
@@ -173,7 +173,7 @@ impl RowsError {
     }
 
     /// A library cannot process the rows, and its message may quote them.
-    pub(crate) fn unusable(message: impl ToString) -> Self {
+    pub fn unusable(message: impl ToString) -> Self {
         Self::Unusable(quoting("the rows cannot be read, converted or written", message.to_string()))
     }
 

@@ -12,6 +12,6 @@ pub fn set_limit(bytes: u64) {
     let _ = POOL_BYTES.set(bytes);
 }
 
-pub(crate) fn for_queries() -> usize {
+pub fn for_queries() -> usize {
     usize::try_from(POOL_BYTES.get().copied().unwrap_or(DEFAULT_BYTES)).unwrap_or(usize::MAX)
 }

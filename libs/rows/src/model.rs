@@ -94,7 +94,7 @@ impl Tensor {
     }
 
     /// The offset of each row in the raw contents, and their end.
-    pub(crate) fn row_starts(&self, rows: usize) -> Vec<usize> {
+    pub fn row_starts(&self, rows: usize) -> Vec<usize> {
         if self.element != Element::Bytes {
             return (0..=rows).map(|row| row * (self.raw.len() / rows)).collect();
         }
@@ -109,7 +109,7 @@ impl Tensor {
     }
 
     /// `starts` is the result of [`Self::row_starts`].
-    pub(crate) fn rows(&self, starts: &[usize], rows: &Range<usize>) -> Self {
+    pub fn rows(&self, starts: &[usize], rows: &Range<usize>) -> Self {
         let shape = std::iter::once(rows.len() as i64).chain(self.shape.iter().skip(1).copied()).collect();
         Self { shape, raw: self.raw.slice(starts[rows.start]..starts[rows.end]), ..self.clone() }
     }

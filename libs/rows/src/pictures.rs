@@ -24,7 +24,7 @@ static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 /// Width and height.
 type Size = (usize, usize);
 
-pub(crate) struct Picture {
+pub struct Picture {
     /// The size of the original image.
     pub size: Size,
     thumbnail_size: Size,
@@ -34,7 +34,7 @@ pub(crate) struct Picture {
 
 impl Picture {
     /// Returns `None` if the image has too many pixels, is truncated, or fails its checksum.
-    pub(crate) fn read(format: ImageFormat, file: &[u8]) -> Option<Self> {
+    pub fn read(format: ImageFormat, file: &[u8]) -> Option<Self> {
         let _guard = ONE_AT_A_TIME.lock();
         catch_unwind(|| {
             let Decoded { size, values, exif } = decode(format, file)?;
@@ -95,14 +95,14 @@ impl Picture {
     }
 
     /// The mean luma (ITU-R BT.601), from 0 for black to 1 for white.
-    pub(crate) fn brightness(&self) -> f64 {
+    pub fn brightness(&self) -> f64 {
         let luma = |[red, green, blue]: [u64; 3]| 299 * red + 587 * green + 114 * blue;
         let sum: u64 = self.thumbnail.iter().map(|pixel| luma(pixel.map(u64::from))).sum();
         sum as f64 / (255_000 * self.thumbnail.len()) as f64
     }
 
     /// Encodes the thumbnail as a PNG file, without any metadata of the original.
-    pub(crate) fn thumbnail_png(&self) -> std::io::Result<Vec<u8>> {
+    pub fn thumbnail_png(&self) -> std::io::Result<Vec<u8>> {
         let (width, height) = self.thumbnail_size;
         let mut pixels = ZlibEncoder::new(Vec::new(), Compression::fast());
         for row in self.thumbnail.chunks(width) {

@@ -206,7 +206,7 @@ impl Quarantine {
     }
 
     /// Like [`Self::first`], without the position.
-    pub(crate) fn first_reason(&self) -> Option<String> {
+    pub fn first_reason(&self) -> Option<String> {
         let (origin, message) = self.collected.lock().first.first().cloned()?;
         Some(
             message

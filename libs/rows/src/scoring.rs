@@ -48,7 +48,7 @@ pub struct RowScorer {
 }
 
 /// Reasons why the rows of a request were not scored.
-pub(crate) enum RequestFailure {
+pub enum RequestFailure {
     Refused(String),
     /// The request's rows cannot be stacked into one tensor per input, for example because their lengths differ.
     Ragged,
@@ -156,7 +156,7 @@ impl RowScorer {
     }
 
     /// Scores a batch; `None` if none of its rows could be scored. Blocks the thread.
-    pub(crate) fn score_batch(&self, batch: &LocatedBatch) -> Result<Option<RecordBatch>, RowsError> {
+    pub fn score_batch(&self, batch: &LocatedBatch) -> Result<Option<RecordBatch>, RowsError> {
         let fed = batch.fed()?;
         let (kept, invalid) = batch.output_types().convert_kept(batch.kept()?)?;
         let (remaining, converted) = self.convert_valid_rows(batch, fed, invalid)?;
@@ -273,7 +273,7 @@ impl RowScorer {
 
     /// Rebuilds one request from its rows in the inference log, and scores it in a single run. Returns the
     /// predictions without any kept columns. Blocks the thread.
-    pub(crate) fn score_request(
+    pub fn score_request(
         &self,
         rows: &RecordBatch,
     ) -> Result<Result<RecordBatch, RequestFailure>, RowsError> {

@@ -46,7 +46,7 @@ pub async fn each_alone(
     Ok(requests)
 }
 
-pub(crate) fn rows_alone(
+pub fn rows_alone(
     rows: &RecordBatch,
     inputs: &[ColumnSpec],
     feeds: &[InputColumns],

@@ -68,7 +68,7 @@ pub fn is_in_database(address: &str) -> bool {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct ObjectBucket {
+pub struct ObjectBucket {
     /// Address of the bucket without a path.
     pub url: Url,
     pub store: Arc<dyn ObjectStore>,
@@ -272,7 +272,7 @@ impl Read for RemoteReader {
 
 /// A folder to write to. File names in it may contain `/`.
 #[derive(Debug, Clone)]
-pub(crate) struct Folder {
+pub struct Folder {
     pub name: String,
     /// Address in the form that the library for Delta tables needs.
     pub url: Url,
@@ -282,7 +282,7 @@ pub(crate) struct Folder {
 
 impl Folder {
     /// Opens a folder. A local folder is created if it does not exist.
-    pub(crate) fn open(address: &str) -> Result<Self, RowsError> {
+    pub fn open(address: &str) -> Result<Self, RowsError> {
         let invalid = |error: &dyn ToString| RowsError::file(address, error.to_string());
         let name = address.trim_end_matches('/').to_owned();
         if is_in_bucket(address) {
@@ -313,13 +313,13 @@ impl Folder {
     }
 
     /// Address of a file in the form that DataFusion needs. A Delta table may name files outside of its folder.
-    pub(crate) fn address_of(&self, name: &str) -> Result<String, RowsError> {
+    pub fn address_of(&self, name: &str) -> Result<String, RowsError> {
         let url = self.url.join(name).map_err(|error| self.error(name, &error))?;
         Ok(url.to_string())
     }
 
     /// `None` if the folder is on this machine.
-    pub(crate) fn bucket(&self) -> Result<Option<ObjectBucket>, RowsError> {
+    pub fn bucket(&self) -> Result<Option<ObjectBucket>, RowsError> {
         match self.local {
             Some(_) => Ok(None),
             None => ObjectBucket::new(self.url.as_str()).map(|(bucket, _)| Some(bucket)),
@@ -428,7 +428,7 @@ impl Folder {
     }
 
     /// Ignores files that do not exist.
-    pub(crate) async fn remove(&self, names: Vec<String>) -> Result<(), RowsError> {
+    pub async fn remove(&self, names: Vec<String>) -> Result<(), RowsError> {
         for name in names {
             match self.store.delete(&path_of(&name)).await {
                 Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
@@ -459,7 +459,7 @@ impl Folder {
     }
 
     /// Files that readers of the folder would treat as data.
-    pub(crate) async fn data_files(&self) -> Result<Vec<String>, RowsError> {
+    pub async fn data_files(&self) -> Result<Vec<String>, RowsError> {
         let found = self.store.list_with_delimiter(None).await.map_err(|error| self.error("", &error))?;
         let names = found.objects.into_iter().map(|found| found.location.to_string());
         // The console of S3 marks a new folder with an empty object, whose name is that of the folder.
@@ -492,7 +492,7 @@ impl Folder {
         Ok(None)
     }
 
-    pub(crate) async fn is_table(&self) -> Result<bool, RowsError> {
+    pub async fn is_table(&self) -> Result<bool, RowsError> {
         let folder = path_of("_delta_log");
         let mut log = self.store.list(Some(&folder));
         while let Some(found) = log.next().await {

@@ -7,10 +7,10 @@ use jiff::fmt::temporal::{DateTimeParser, Pieces};
 use jiff::tz::TimeZone;
 
 /// The length of a date such as `2026-01-05`.
-pub(crate) const DATE_BYTES: usize = 10;
+pub const DATE_BYTES: usize = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct WrittenTime {
+pub struct WrittenTime {
     /// What the clock showed. A date is its midnight.
     pub local: DateTime,
     /// Set if the text has an offset or a zone.
@@ -19,7 +19,7 @@ pub(crate) struct WrittenTime {
 
 impl WrittenTime {
     /// Reads a whole date in ISO 8601, optionally with a time after `T` or a space. `20260105` is a number.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let text = text.trim();
         if !matches!(text.as_bytes(), [b'0'..=b'9', _, _, _, b'-', _, _, b'-', ..]) {
             return None;
@@ -38,12 +38,12 @@ impl WrittenTime {
 
     /// `None` if neither the text nor the caller knows a zone. A repeated hour is its first occurrence, and a skipped
     /// hour moves forward.
-    pub(crate) fn instant_in(self, zone: Option<&TimeZone>) -> Option<Timestamp> {
+    pub fn instant_in(self, zone: Option<&TimeZone>) -> Option<Timestamp> {
         self.instant.or_else(|| zone?.to_timestamp(self.local).ok())
     }
 
     /// The same text for all spellings of the same time.
-    pub(crate) fn spelled(self, zone: Option<&TimeZone>) -> String {
+    pub fn spelled(self, zone: Option<&TimeZone>) -> String {
         match self.instant_in(zone) {
             Some(instant) => {
                 instant.display_with_offset(zone.unwrap_or(&TimeZone::UTC).to_offset(instant)).to_string()
@@ -54,7 +54,7 @@ impl WrittenTime {
 }
 
 /// Finds a zone by its name, or by an offset such as `+05:30`.
-pub(crate) fn zone(name: &str) -> Option<TimeZone> {
+pub fn zone(name: &str) -> Option<TimeZone> {
     if name.starts_with(['+', '-']) {
         DateTimeParser::new().parse_time_zone(name).ok()
     } else {

@@ -126,7 +126,7 @@ pub(crate) fn typed(column: &StringArray, kind: ColumnType) -> (ArrayRef, Vec<(u
 
 /// Whether the text is a missing value in pandas, R, spreadsheets or databases. Columns of text are not
 /// checked: `NA` may also be a country.
-pub(crate) fn is_missing(text: &str) -> bool {
+pub fn is_missing(text: &str) -> bool {
     // Most values are numbers, which this check detects quickly.
     let is_number = text.as_bytes().first().is_some_and(|byte| byte.is_ascii_digit() || *byte == b'-');
     !is_number && starling_tensors::missing::is_missing_marker(text)

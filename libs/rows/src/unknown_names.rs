@@ -5,7 +5,7 @@ use datafusion::error::DataFusionError;
 use datafusion::prelude::SessionContext;
 
 /// The first table in a query that does not exist.
-pub(crate) fn table(context: &SessionContext, sql: &str) -> Option<String> {
+pub fn table(context: &SessionContext, sql: &str) -> Option<String> {
     let state = context.state();
     let statement = state.sql_to_statement(sql, &state.config().options().sql_parser.dialect).ok()?;
     let mut missing = state.resolve_table_references(&statement).ok()?.into_iter().filter(|table| {
@@ -16,7 +16,7 @@ pub(crate) fn table(context: &SessionContext, sql: &str) -> Option<String> {
 }
 
 /// The column that does not exist, if that caused the error.
-pub(crate) fn column(error: &DataFusionError) -> Option<&str> {
+pub fn column(error: &DataFusionError) -> Option<&str> {
     match error {
         DataFusionError::SchemaError(error, _) => match &**error {
             SchemaError::FieldNotFound { field, .. } => Some(field.name()),

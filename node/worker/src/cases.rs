@@ -5,10 +5,10 @@ use std::path::Path;
 
 use prost::Message;
 use starling_domain::models::TensorSpec;
+use starling_inference_log::tables::cases;
 use starling_monitoring::inference_log::worker_protocol::RowFilter;
 use starling_proto::record::Cases;
 use starling_rows::RowsError;
-use starling_rows::inference_log::cases;
 use starling_rows::model::ColumnSpec;
 
 use super::forget;

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use prost::Message;
+use starling_inference_log::features::DeclaredColumns;
+use starling_inference_log::tables::query::{ExtraTables, LoggedTables, write_query_result};
 use starling_monitoring::inference_log::drift::drift_reference::DriftReference;
 use starling_monitoring::inference_log::drift::logged_outputs::LoggedOutputs;
 use starling_monitoring::inference_log::worker_protocol::{
@@ -13,8 +15,6 @@ use starling_monitoring::inference_log::worker_protocol::{
 };
 use starling_proto::admin::{DriftResponse, DriftVerdict};
 use starling_rows::RowsError;
-use starling_rows::features::DeclaredColumns;
-use starling_rows::inference_log::query::{ExtraTables, LoggedTables, write_query_result};
 use starling_rows::sink::SinkFormat;
 use tempfile::NamedTempFile;
 

@@ -10,14 +10,14 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use starling_inference_log::features::{self, DeclaredColumns, Feature, FeatureSet, Kind};
+use starling_inference_log::tables::reruns::{JOB_ROWS_CONDITION, SupersededRuns};
 use starling_monitoring::inference_log::drift::drift_reference::{
     ColumnKind, DriftReference, IS_IGNORED, ReferenceColumn, split_element,
 };
 use starling_monitoring::inference_log::drift::logged_outputs::LoggedOutputs;
 use starling_resources::duration;
 use starling_rows::RowsError;
-use starling_rows::features::{self, DeclaredColumns, Feature, FeatureSet, Kind};
-use starling_rows::inference_log::reruns::{JOB_ROWS_CONDITION, SupersededRuns};
 use starling_rows::mapping::plan::listed;
 use starling_statistics::drift::ColumnValues;
 use starling_statistics::drift::mean_vector::VECTORS_MIN;

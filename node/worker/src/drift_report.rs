@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use starling_inference_log::features::{Feature, Kind, Measured, UNKNOWN_WORDS, Vocabulary};
 use starling_monitoring::inference_log::drift::drift_reference::TimeColumn;
 use starling_monitoring::inference_log::drift::drift_reference::{
     ColumnKind, ReferenceColumn, StoredMean, split_element,
 };
 use starling_proto::admin::{ColumnDrift, DriftPeriod, DriftResponse, DriftShare, DriftVerdict};
-use starling_rows::features::{Feature, Kind, Measured, UNKNOWN_WORDS, Vocabulary};
 use starling_statistics::drift::shares::BinShares;
 use starling_statistics::drift::summary::Summary;
 use starling_statistics::drift::{ColumnValues, Divisors, Drift, DriftMethod, embedding};
@@ -349,7 +349,7 @@ impl ComparedColumn {
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use starling_rows::features;
+    use starling_inference_log::features;
     use starling_statistics::drift::summary::scrambled;
 
     use super::*;

@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use starling_monitoring::inference_log::worker_protocol::{MatchedDecisions, MatchedRequest, RowFilter};
-use starling_monitoring::inference_log::{Hasher, NewestRows, journal};
-use starling_rows::RowsError;
-use starling_rows::inference_log::table::InferenceLogTable;
-use starling_rows::inference_log::{
+use starling_inference_log::tables::table::InferenceLogTable;
+use starling_inference_log::tables::{
     FoundRequest, NewestMatches, RowCondition, SearchResult, find as find_rows,
     find_newest as find_newest_rows, matches_in,
 };
+use starling_monitoring::inference_log::worker_protocol::{MatchedDecisions, MatchedRequest, RowFilter};
+use starling_monitoring::inference_log::{Hasher, NewestRows, journal};
+use starling_rows::RowsError;
 
 use super::inference_log::{read, table_of};
 

@@ -6,6 +6,13 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use starling_inference_log::tables::outcomes::RetainedLog;
+use starling_inference_log::tables::query::{ExtraTables, LoggedTables, QuerySummary, write_query_result};
+use starling_inference_log::tables::table::{Expired, InferenceLogTable, Writers};
+use starling_inference_log::tables::{
+    InferenceLogRows, LoggedLabel, LoggedRequest, LoggedReward, LoggedValue, RankedRow, RowCondition,
+    ShadowOutput,
+};
 use starling_monitoring::inference_log::journal;
 use starling_monitoring::inference_log::worker_protocol::{
     ExpiredRows, LogWork, LogWorkReply, OutcomeRetention, REWARDS, SHADOWS, TablePaths, labels_table,
@@ -16,13 +23,6 @@ use starling_proto::record::entry::Entry;
 use starling_proto::record::{JoinedPredictions, Prediction, Tensor};
 use starling_raft::test_speedup::speedup;
 use starling_rows::RowsError;
-use starling_rows::inference_log::outcomes::RetainedLog;
-use starling_rows::inference_log::query::{ExtraTables, LoggedTables, QuerySummary, write_query_result};
-use starling_rows::inference_log::table::{Expired, InferenceLogTable, Writers};
-use starling_rows::inference_log::{
-    InferenceLogRows, LoggedLabel, LoggedRequest, LoggedReward, LoggedValue, RankedRow, RowCondition,
-    ShadowOutput,
-};
 use starling_rows::model::Element;
 use starling_rows::sink::{self, RunKey};
 use starling_tensors::bytes_elements;

@@ -9,16 +9,18 @@ use starling_domain::Signature;
 use starling_engine::EngineOptions;
 use starling_engine::outputs::score::{is_label, is_probability, score_rank};
 use starling_engine::process::preload;
+use starling_inference_log::quality::logged::ground_truth::LabelSources;
+use starling_inference_log::quality::logged::{
+    ModelLoader, OutputNames, Pair, QualityMeasurement, SplitAssignment,
+};
+use starling_inference_log::tables::query::LoggedTables;
+use starling_inference_log::tables::replay::ReplayedModel;
+use starling_inference_log::tables::scan::LogFiles;
 use starling_monitoring::inference_log::names::is_match;
 use starling_monitoring::inference_log::quality::{
     ComparisonRequest, LabelAccess, QualityWork, not_replayed_reason,
 };
 use starling_monitoring::inference_log::{HashKeys, Hasher};
-use starling_rows::inference_log::query::LoggedTables;
-use starling_rows::inference_log::replay::ReplayedModel;
-use starling_rows::inference_log::scan::LogFiles;
-use starling_rows::quality::logged::ground_truth::LabelSources;
-use starling_rows::quality::logged::{ModelLoader, OutputNames, Pair, QualityMeasurement, SplitAssignment};
 use starling_rows::{RowsError, database};
 
 use crate::scoring::local_scorer::{LocalScorer, ModelFile};

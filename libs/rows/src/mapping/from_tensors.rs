@@ -107,7 +107,7 @@ pub fn non_finite_values(output: &Tensor) -> usize {
 }
 
 /// The elements of a tensor as a flat array.
-pub(crate) fn elements(output: &Tensor) -> Result<ArrayRef, String> {
+pub fn elements(output: &Tensor) -> Result<ArrayRef, String> {
     let raw = &output.raw;
     Ok(match output.element {
         Element::Bool => Arc::new(BooleanArray::from_iter(raw.iter().map(|byte| Some(*byte != 0)))),
@@ -151,7 +151,7 @@ fn texts(raw: &[u8]) -> Option<StringArray> {
 }
 
 /// Converts to strings, or to bytes if one of the values is not UTF-8, such as an image.
-pub(crate) fn texts_or_bytes(raw: &[u8]) -> Option<ArrayRef> {
+pub fn texts_or_bytes(raw: &[u8]) -> Option<ArrayRef> {
     let strings = byte_strings(raw)?;
     let texts: Result<Vec<&str>, _> = strings.iter().map(|bytes| str::from_utf8(bytes)).collect();
     Some(match texts {

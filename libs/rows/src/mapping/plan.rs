@@ -381,7 +381,7 @@ pub fn texts(inputs: &[ColumnSpec], options: &MapOptions) -> Vec<String> {
 
 /// Index of the only name that matches. Upper and lower case, spaces and punctuation may differ if a single
 /// name remains.
-pub(crate) fn similar_names<'a>(name: &str, names: impl Iterator<Item = &'a str> + Clone) -> Option<usize> {
+pub fn similar_names<'a>(name: &str, names: impl Iterator<Item = &'a str> + Clone) -> Option<usize> {
     only_exact(name, names.clone()).or_else(|| names.collect::<NameIndex>().find(name))
 }
 

@@ -16,7 +16,7 @@ use crate::RowsError;
 use crate::identifiers::identifiers;
 use crate::source::{converted, parquet_schema};
 
-pub(crate) struct AvroFile {
+pub struct AvroFile {
     writer: AvroWriter<BufWriter<FileWriter>>,
     schema: SchemaRef,
 }

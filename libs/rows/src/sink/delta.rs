@@ -386,7 +386,7 @@ fn column_mismatch(path: &str, reason: String) -> RowsError {
 
 /// Type in which a Delta table stores this one. Tables have a single type each for strings, bytes and lists,
 /// no unsigned or half-precision numbers, and UTC as their only time zone.
-pub(crate) fn storable(data_type: &DataType) -> DataType {
+pub fn storable(data_type: &DataType) -> DataType {
     let field = |field: &FieldRef| Arc::new(storable_field(field));
     match data_type {
         DataType::UInt8 => DataType::Int16,
@@ -421,13 +421,13 @@ fn storable_field(field: &Field) -> Field {
     stored
 }
 
-pub(crate) fn columns(schema: &Schema) -> Result<Vec<StructField>, DeltaTableError> {
+pub fn columns(schema: &Schema) -> Result<Vec<StructField>, DeltaTableError> {
     let fields = schema.fields().iter().map(|field| field.as_ref().try_into_kernel());
     Ok(fields.collect::<Result<_, _>>()?)
 }
 
 /// Whether the table has committed this run, or a later run of the same job.
-pub(crate) async fn has_committed(table: &DeltaTable, run: &RunKey) -> Result<bool, DeltaTableError> {
+pub async fn has_committed(table: &DeltaTable, run: &RunKey) -> Result<bool, DeltaTableError> {
     let last = table.snapshot()?.snapshot().transaction_version(table.log_store().as_ref(), &run.job).await?;
     Ok(last.is_some_and(|last| last >= run.number))
 }
@@ -468,7 +468,7 @@ impl LogStoreFactory for BucketStoreFactory {
     }
 }
 
-pub(crate) fn register_stores() {
+pub fn register_stores() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         hide_abort_panics();

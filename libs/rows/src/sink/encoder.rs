@@ -15,7 +15,7 @@ use crate::RowsError;
 
 pub(crate) type FileWriter = Box<dyn Write + Send>;
 
-pub(crate) enum FileEncoder {
+pub enum FileEncoder {
     Parquet(Box<ParquetFile>),
     Text(Box<TextFile>),
     Avro(Box<AvroFile>),
@@ -23,7 +23,7 @@ pub(crate) enum FileEncoder {
 
 impl FileEncoder {
     /// The extension of `name` selects the compression of text formats.
-    pub(crate) fn new(
+    pub fn new(
         format: SinkFormat,
         schema: &SchemaRef,
         name: &Path,
@@ -45,7 +45,7 @@ impl FileEncoder {
         Ok(Self::Text(Box::new(TextFile::new(lines, schema, name, out)?)))
     }
 
-    pub(crate) fn write(&mut self, rows: &RecordBatch) -> Result<(), RowsError> {
+    pub fn write(&mut self, rows: &RecordBatch) -> Result<(), RowsError> {
         match self {
             Self::Parquet(file) => file.write(rows).map_err(parquet_error),
             Self::Text(file) => file.write(rows),
@@ -61,7 +61,7 @@ impl FileEncoder {
         }
     }
 
-    pub(crate) fn finish(self) -> Result<(), RowsError> {
+    pub fn finish(self) -> Result<(), RowsError> {
         match self {
             Self::Parquet(file) => {
                 let mut out = file.finish().map_err(parquet_error)?;

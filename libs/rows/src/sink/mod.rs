@@ -4,7 +4,7 @@
 mod avro_file;
 mod bad_rows;
 mod csv_text;
-pub(crate) mod delta;
+pub mod delta;
 mod delta_commit;
 mod delta_features;
 mod earlier_folders;
@@ -170,7 +170,7 @@ fn stdout_error(error: RowsError, reader_is_gone: &AtomicBool) -> RowsError {
     if reader_is_gone.load(Ordering::Relaxed) { RowsError::NobodyReads } else { error }
 }
 
-pub(crate) use self::encoder::FileEncoder;
+pub use self::encoder::FileEncoder;
 pub(crate) use self::text_file::as_json;
 
 pub(crate) fn parquet(

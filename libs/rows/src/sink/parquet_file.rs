@@ -27,7 +27,7 @@ const ENCODE_BYTES_MIN: usize = 4 << 20;
 /// written as they are.
 const INTEGER_DICTIONARY_BYTES_MAX: usize = 64 << 10;
 
-pub(crate) struct ParquetFile {
+pub struct ParquetFile {
     file: SerializedFileWriter<FileWriter>,
     writers: ArrowRowGroupWriterFactory,
     schema: SchemaRef,

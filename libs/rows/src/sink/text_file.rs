@@ -20,7 +20,7 @@ use crate::{RowsError, cores};
 /// A core formats at least this many rows. Smaller chunks cost more to distribute than they save.
 const CHUNK_ROWS_MIN: usize = 1_024;
 
-pub(crate) struct TextFile {
+pub struct TextFile {
     lines: LineFormat,
     out: CompressingWriter,
 }

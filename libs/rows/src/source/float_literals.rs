@@ -19,7 +19,7 @@ pub(super) fn round_in_plan(rows: DataFrame) -> Result<DataFrame> {
 }
 
 /// Changes only the direct operands of `expr`.
-pub(crate) fn round_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
+pub fn round_operands(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
     let mut has_changed = false;
     let mut round = |literal: &mut Expr, other: &Expr| {
         if let Expr::Literal(ScalarValue::Float64(Some(number)), _) = literal

@@ -7,12 +7,12 @@ mod declared;
 mod delta_changes;
 mod delta_files;
 mod files;
-pub(crate) mod float_literals;
+pub mod float_literals;
 mod format;
 mod images;
 mod json;
 mod json_rows;
-pub(crate) mod nan_order;
+pub mod nan_order;
 mod other_tables;
 mod parquet;
 mod partition;
@@ -20,7 +20,7 @@ mod picked;
 mod piped;
 mod row_origins;
 mod slices;
-pub(crate) mod sql_rewrite;
+pub mod sql_rewrite;
 mod text;
 
 #[cfg(fuzzing)]
@@ -554,7 +554,7 @@ impl RowStream {
 
 impl LocatedBatch {
     /// Rows that come from no file.
-    pub(crate) fn new(fed: &RecordBatch, kept: &RecordBatch) -> Result<Self, RowsError> {
+    pub fn new(fed: &RecordBatch, kept: &RecordBatch) -> Result<Self, RowsError> {
         let fields = |rows: &RecordBatch| rows.schema_ref().fields().to_vec();
         let schema = Arc::new(Schema::new([fields(fed), fields(kept)].concat()));
         let batch = RecordBatch::try_new(schema, [fed.columns(), kept.columns()].concat())?;
@@ -597,7 +597,7 @@ impl LocatedBatch {
     }
 
     /// All values of a row, by column name.
-    pub(crate) fn values(&self, row: usize) -> Map<String, Value> {
+    pub fn values(&self, row: usize) -> Map<String, Value> {
         let mut values = self.fed().map(|rows| values_of(&rows, row)).unwrap_or_default();
         values.extend(self.kept().map(|rows| values_of(&rows, row)).unwrap_or_default());
         values

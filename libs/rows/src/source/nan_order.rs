@@ -21,7 +21,7 @@ use datafusion::prelude::DataFrame;
 use super::sql_rewrite::rewrite_expressions;
 
 /// The name of the function that turns a NaN from the inference log into NULL.
-pub(crate) const NAN_AS_NULL: &str = "nan_as_null";
+pub const NAN_AS_NULL: &str = "nan_as_null";
 const SORTING_FUNCTIONS: &[&str] =
     &["min", "max", "median", "percentile_cont", "least", "greatest", "array_sort", "array_min", "array_max"];
 
@@ -31,7 +31,7 @@ pub(super) fn rewrite_rows(rows: DataFrame) -> Result<DataFrame> {
 }
 
 /// The query's columns keep their names.
-pub(crate) fn rewrite_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
+pub fn rewrite_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
     let rewritten = plan.transform_up_with_subqueries(|plan| {
         // `DISTINCT ON` holds its own `ORDER BY`.
         let is_sort = matches!(plan, LogicalPlan::Sort(_) | LogicalPlan::Distinct(_));
@@ -41,7 +41,7 @@ pub(crate) fn rewrite_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
 }
 
 /// Whether this is `<`, `<=`, `>`, `>=` or `BETWEEN`.
-pub(crate) fn is_range_condition(expr: &Expr) -> bool {
+pub fn is_range_condition(expr: &Expr) -> bool {
     match expr {
         Expr::BinaryExpr(binary) => {
             matches!(binary.op, Operator::Lt | Operator::LtEq | Operator::Gt | Operator::GtEq)

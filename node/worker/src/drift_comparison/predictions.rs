@@ -6,12 +6,12 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use starling_engine::outputs::score::{is_label, score_rank};
+use starling_inference_log::features::{self, FeatureSet};
 use starling_monitoring::inference_log::drift::drift_reference::split_element;
 use starling_monitoring::inference_log::names;
 use starling_monitoring::inference_log::worker_protocol::PredictionDrift;
 use starling_proto::admin::{DriftResponse, PredictionChange};
 use starling_rows::RowsError;
-use starling_rows::features::{self, FeatureSet};
 use starling_statistics::drift::ColumnValues;
 use starling_statistics::drift::predictions::{BASELINES, Change, Sums, change_of_classes, change_of_mean};
 use starling_strings::sql_identifier;

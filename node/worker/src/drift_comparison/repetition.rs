@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use starling_rows::{RowsError, features};
+use starling_inference_log::features;
+use starling_rows::RowsError;
 use starling_statistics::drift::Divisors;
 use starling_strings::sql_identifier;
 use tempfile::NamedTempFile;

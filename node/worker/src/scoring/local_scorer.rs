@@ -19,13 +19,13 @@ use starling_engine::sessions::local_model::{LATE_CALL, LocalModel, OutputColumn
 use starling_engine::tensor::input_rules::parameter_of;
 use starling_engine::tensor::written_parameters;
 use starling_engine::{EngineContext, EngineOptions, InferError, named_columns};
+use starling_inference_log::tables::parameters::WithParameters;
 use starling_jobs::{CallOptions, response_classes};
 use starling_monitoring::inference_log::names::NameSet;
 use starling_proto::admin::AnswerFactors;
 use starling_proto::inference::{InferParameter, ModelInferRequest, ModelInferResponse};
 use starling_reason::Reason;
 use starling_rows::RowsError;
-use starling_rows::inference_log::parameters::WithParameters;
 use starling_rows::model::{ColumnSpec, Element, MatrixColumns, RowModel, RunFailure, Tensor};
 use starling_serving::explanations::to_wire;
 use starling_tensors::missing::MISSING_TEXT;

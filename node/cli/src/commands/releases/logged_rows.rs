@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use indicatif::HumanCount;
+use starling_inference_log::tables::replay::{FetchedLog, ReplayedModel, SkippedRows};
 use starling_rows::RowsError;
-use starling_rows::inference_log::replay::{FetchedLog, ReplayedModel, SkippedRows};
 use starling_rows::model::{RowModel, Tensor};
 use starling_rows::scoring::RowReceiver;
 use starling_worker::scoring::local_scorer::LocalScorer;

@@ -10,12 +10,12 @@ use jiff::Timestamp;
 use serde_json::json;
 use starling_api::client::connection::admin;
 use starling_engine::outputs::output_classes;
+use starling_inference_log::features::DeclaredColumns;
 use starling_monitoring::inference_log::drift::drift_reference::DriftReference;
 use starling_monitoring::inference_log::drift::logged_outputs::LoggedOutputs;
 use starling_proto::admin::{DriftRequest, DriftResponse, ListRequest};
 use starling_resources::duration;
 use starling_resources::periods::PeriodLength;
-use starling_rows::features::DeclaredColumns;
 use starling_worker::drift_comparison::{LoggedRows, SqlPeriod, default_lookback, refers_to_column};
 use tonic::Code;
 

@@ -12,6 +12,8 @@ use starling_api::client::connection::{admin, new_request_id};
 use starling_domain::Signature;
 use starling_domain::models::InputForms;
 use starling_domain::resources::DOCUMENT_BYTES_MAX;
+use starling_inference_log::features::DeclaredColumns;
+use starling_inference_log::features::inputs::{self, TableInputs};
 use starling_monitoring::inference_log::drift::drift_reference::{
     ColumnKind, DriftReference, IS_IGNORED, IS_REDACTED,
 };
@@ -21,8 +23,6 @@ use starling_proto::admin::{GetResourceRequest, ModelSampleRequest, PullVersionR
 use starling_resources::Kind;
 use starling_resources::document::spec;
 use starling_rows::RowsError;
-use starling_rows::features::DeclaredColumns;
-use starling_rows::features::inputs::{self, TableInputs};
 use starling_rows::mapping::{MapOptions, Mapping, plan};
 use starling_rows::model::{ColumnSpec, Element};
 use starling_rows::quarantine::Quarantine;

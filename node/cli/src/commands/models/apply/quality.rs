@@ -27,7 +27,7 @@ pub async fn check(server: &str, documents: &[Document]) -> Result<(), CliError>
     for document in documents.iter().filter(|document| document.key.kind.as_str() == Quality::NAME) {
         for (name, metric) in spec::<Quality>(&document.text).unwrap_or_default().custom_metrics {
             let setting = format!("model {}: quality.customMetrics.{name}", document.key.name);
-            let formula = starling_rows::quality::logged::Formula::parse(&metric.sql);
+            let formula = starling_inference_log::quality::logged::Formula::parse(&metric.sql);
             formula.map_err(|error| CliError::Local(format!("{setting}: {error}")))?;
         }
     }

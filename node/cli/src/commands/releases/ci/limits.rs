@@ -5,7 +5,7 @@ use starling_engine::outputs::output_classes::for_output;
 use starling_engine::outputs::output_ref::{Element, OutputRef};
 use starling_engine::outputs::score::{Purpose, Score, ScoreError, choose_score, is_label};
 use starling_engine::outputs::targets;
-use starling_rows::quality::{MeasuredOutputs, Measurement, ScoreCollector};
+use starling_inference_log::quality::{MeasuredOutputs, Measurement, ScoreCollector};
 use starling_statistics::quality::{Metric, Task};
 
 use super::report::Check;
