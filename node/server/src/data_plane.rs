@@ -43,7 +43,7 @@ use idle_reaper::{IdleReaper, POLL_INTERVAL};
 use write_coalescing::flush_each_tick;
 
 use crate::config::Settings;
-use crate::servers::LAME_DUCK;
+use crate::node::LAME_DUCK;
 
 /// Number of accepted connections that may wait for one core.
 const CONNECTIONS_WAITING_MAX: usize = 256;
@@ -388,7 +388,8 @@ mod tests {
 
     use super::*;
     use crate::config::{RawSettings, Settings, resolve};
-    use crate::servers::{self, Node};
+    use crate::node::Node;
+    use crate::servers;
 
     const WAIT_MAX: Duration = Duration::from_secs(20);
 

@@ -1,6 +1,13 @@
-//! The gRPC, REST and metrics servers of a node, with the configuration and the telemetry that they need.
+//! The gRPC, REST and metrics servers of a node, with the operations that they offer, its configuration and its
+//! telemetry.
 
+mod caller;
 pub mod config;
 pub mod data_plane;
+mod error;
+pub mod node;
+mod other_nodes;
+mod proposals;
 pub mod servers;
+mod stored_versions;
 pub mod telemetry;

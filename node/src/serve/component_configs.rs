@@ -17,7 +17,7 @@ use starling_raft::membership::NON_VOTING_LABEL;
 use starling_raft::peers::tls::PeerTls;
 use starling_server::config::Settings;
 use starling_server::data_plane;
-use starling_server::servers::Node;
+use starling_server::node::Node;
 use starling_serving::InferenceConfig;
 use starling_serving::request::recent_decisions::RecordLimits;
 use starling_serving::scheduling::load_gate::QueueTime;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use starling_raft::cluster_node::{Fatal, FatalKind};
-use starling_server::servers::Node;
+use starling_server::node::Node;
 use starling_server::servers::handover::{self, Departure};
 
 use super::non_voting_dir;

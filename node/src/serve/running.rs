@@ -19,8 +19,9 @@ use starling_raft::cluster_node::{ClusterNode, ClusterNodeConfig, Fatal, FatalKi
 use starling_rollouts::rollout::RolloutTasks;
 use starling_server::config::Settings;
 use starling_server::data_plane::{self, DataPlane, Forwarding, HttpVersions, Port};
+use starling_server::node::Node;
 use starling_server::servers::handover::{Departure, await_removal_response};
-use starling_server::servers::{self, Deployer, HealthReporter, Node, PeerAdminService, PeerRolloutService};
+use starling_server::servers::{self, Deployer, HealthReporter, PeerAdminService, PeerRolloutService};
 use starling_server::telemetry::{self, ExportTasks, Exporter, GpuInventory, Metrics};
 use starling_serving::Inference;
 use starling_serving::request::serve::PeerInferenceService;

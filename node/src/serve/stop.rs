@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_server::data_plane::DataPlane;
+use starling_server::node::Node;
+use starling_server::servers::HealthReporter;
 use starling_server::servers::handover::{self, Departure};
-use starling_server::servers::{HealthReporter, Node};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{StartupError, grace, non_voting};

@@ -30,7 +30,8 @@ use super::transport::large_messages::LargeMessageThreads;
 use super::transport::request_body::RequestBody;
 use super::transport::request_ids::{REQUEST_ID, RequestIds};
 use super::wrong_input::Sender;
-use super::{Node, Peer, grpc, rest};
+use super::{Peer, grpc, rest};
+use crate::node::Node;
 use crate::telemetry::Tracer;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,8 +14,32 @@ use starling_raft::consensus::{ProposeError, ReadError};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
+use crate::error::OperationError;
+
 /// Status for a client that has disconnected. It is a convention of nginx; no registered code fits.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
+
+impl From<OperationError> for Status {
+    fn from(error: OperationError) -> Self {
+        match error {
+            OperationError::InvalidArgument(message) => Self::invalid_argument(message),
+            OperationError::NotFound(message) => Self::not_found(message),
+            OperationError::AlreadyExists(message) => Self::already_exists(message),
+            OperationError::PermissionDenied(message) => Self::permission_denied(message),
+            OperationError::FailedPrecondition(message) => Self::failed_precondition(message),
+            OperationError::ResourceExhausted(message) => Self::resource_exhausted(message),
+            OperationError::Unavailable(message) => Self::unavailable(message),
+            OperationError::Internal(message) => Self::internal(message),
+            OperationError::Starting(error) => error.into(),
+            OperationError::Propose(error) => propose_status(&error),
+            OperationError::Read(error) => read_status(&error),
+            OperationError::Artifact(error) => artifact_status(&error),
+            OperationError::InferenceLog(error) => error.into(),
+            // Its metadata are the response headers of the peer port, which are not for clients.
+            OperationError::Peer(status) => Self::new(status.code(), status.message()),
+        }
+    }
+}
 
 pub(super) fn infer_status(error: &InferError) -> Status {
     let text = bounded(error.to_string());
@@ -230,6 +254,19 @@ mod tests {
             retry_after: Duration::from_micros(3),
         };
         assert_eq!(infer_status(&error).metadata().get(PUSHBACK).unwrap().to_str().unwrap(), "1");
+    }
+
+    #[test]
+    fn the_error_of_an_operation_keeps_its_code_message_and_metadata() {
+        let full = Rejection::LimitReached { what: "the number of models".into(), limit: 10_000 };
+        let message = full.to_string();
+        let status = Status::from(OperationError::Propose(full.into()));
+        assert_eq!((status.code(), status.message()), (Code::ResourceExhausted, message.as_str()));
+        assert_eq!(status.metadata().get(PUSHBACK).unwrap().to_str().unwrap(), "-1");
+
+        let from_peer = OperationError::Peer(Status::aborted("changed"));
+        assert_eq!(from_peer.to_string(), "changed");
+        assert_eq!(Status::from(from_peer).code(), Code::Aborted);
     }
 
     #[test]

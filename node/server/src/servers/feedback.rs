@@ -20,13 +20,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codec::CompressionEncoding;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::Node;
 use super::auth::auth_context::ModelPatterns;
 use super::auth::security::AuthError;
 use super::errors::{feedback_status, infer_status};
 use super::grpc::auth;
 use super::grpc_calls::grpc_calls;
 use super::transport::starling_headers;
+use crate::node::Node;
 
 /// Maximum size of a request. It is enough for about 100,000 feedback items.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;

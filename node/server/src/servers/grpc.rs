@@ -46,11 +46,11 @@ use super::entry::RequestId;
 use super::errors::infer_status;
 use super::grpc_calls::grpc_calls;
 use super::health::HealthService;
-use super::node::Starting;
 use super::transport::request_body::RequestBody;
 use super::transport::starling_headers;
 use super::wrong_input::Sender;
-use super::{Node, Peer, feedback, repository};
+use super::{Peer, feedback, repository};
+use crate::node::{Node, Starting};
 
 /// Timeout for a prediction sent from the web UI.
 const TRY_OUT_TIMEOUT: Duration = Duration::from_secs(30);

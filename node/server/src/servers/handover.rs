@@ -12,7 +12,7 @@ use starling_raft::consensus::Consensus;
 use starling_raft::test_speedup::shortened;
 use starling_resources::peer_health::staying;
 
-use super::node::{Node, RunningNode};
+use crate::node::{Node, RunningNode};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// Shortest time without a quorum after which a stopping node gives up. An election takes less.

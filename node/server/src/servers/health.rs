@@ -10,7 +10,7 @@ use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthService as TonicHealthService;
 
-use super::Node;
+use crate::node::Node;
 
 /// Maximum number of missing versions that one response names.
 const MISSING_NAMED_MAX: usize = 10;

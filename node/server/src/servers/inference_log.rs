@@ -13,10 +13,9 @@ use starling_proto::admin::QueryRequest;
 use tempfile::TempDir;
 use tokio::fs::File;
 
-use super::Node;
 use super::admin::{EventFilter, label_access, lost_text, page};
 use super::auth::auth_context::ModelPatterns;
-use super::node::RunningNode;
+use crate::node::{Node, RunningNode};
 
 /// Time limit of a query if the caller sets none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_mins(1);

@@ -10,10 +10,10 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use http::{StatusCode, header};
 
-use super::Node;
 use super::auth::auth_context::AuthContext;
 use super::auth::scope::Scope;
 use super::health::{livez, readyz};
+use crate::node::Node;
 
 pub(super) fn router(node: &Arc<Node>) -> Router {
     Router::new()

@@ -11,7 +11,6 @@ pub mod handover;
 mod health;
 mod inference_log;
 mod metrics;
-mod node;
 mod parameters;
 mod removals;
 mod repository;
@@ -21,14 +20,14 @@ mod wrong_input;
 
 use std::sync::Arc;
 
+pub(crate) use admin::ChangeCache;
 pub use admin::{AdminService, Deployer, PeerAdminService, PeerRolloutService, start_quality_monitor};
 pub(crate) use entry::PortEntry;
 use entry::PortProtocol;
 pub use grpc::try_out;
 pub use health::{HealthReporter, follow_readiness, health_service, set_not_serving};
 pub(crate) use metrics::observe;
-pub(crate) use node::LAME_DUCK;
-pub use node::Node;
+pub(crate) use removals::Removals;
 
 pub use self::auth::auth_context::{AuthContext, ModelPatterns};
 pub use self::auth::endpoints::{least_role, rest_paths};
@@ -39,6 +38,7 @@ pub(crate) use self::transport::answer_body::ResponseBody;
 pub use self::transport::large_messages::{LargeMessageThreads, runtime as large_message_runtime};
 pub use self::transport::request_body::RequestBody;
 pub(crate) use self::transport::request_body::UnreadBody;
+use crate::node::Node;
 
 /// Entry of the gRPC port, for predictions, administration, health and reflection.
 pub fn grpc(node: &Arc<Node>, health: health::HealthService) -> PortEntry {

@@ -20,7 +20,7 @@ type Pending = Shared<BoxFuture<'static, Outcome>>;
 
 /// Removals whose result no caller has received yet, the oldest first.
 #[derive(Default)]
-pub(super) struct Removals(Mutex<VecDeque<(RemovalKey, AbortHandle, Pending)>>);
+pub(crate) struct Removals(Mutex<VecDeque<(RemovalKey, AbortHandle, Pending)>>);
 
 impl Removals {
     /// Waits for the removal with this key, which `start` begins unless it is under way.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use starling_engine::InferError;
 
-use super::Node;
+use crate::node::{Node, RunningNode};
 
 /// Waits until the model can serve requests, for `time_limit` or for the configured loading time. A `parameter`
 /// is refused, because it would change how the model runs, which is fixed for each version.
@@ -41,6 +41,6 @@ pub(super) fn unload(node: &Node, model: &str) -> InferError {
     }
 }
 
-fn running(node: &Node) -> Result<&super::node::RunningNode, InferError> {
+fn running(node: &Node) -> Result<&RunningNode, InferError> {
     node.running().map_err(|starting| InferError::Unavailable(starting.to_string()))
 }

@@ -19,9 +19,10 @@ use starling_resources::Kind;
 use starling_resources::document::spec_of;
 use tonic::{Request, Status};
 
-use super::writes::{self, AdminWrite};
-use super::{AdminService, Caller, lists, resource_permissions, resources};
-use crate::servers::Node;
+use super::{AdminService, lists, resource_permissions, resources};
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::proposals::{self, AdminWrite};
 use crate::servers::auth::auth_context::AuthContext;
 
 /// One run may be in progress, and one more may be queued.
@@ -153,7 +154,7 @@ async fn write(
         return Ok(0);
     }
     let command = Command::Resource(ResourceCommand::SetDetails { details });
-    let accepted = writes::submit(node, caller, AdminWrite::new(request_id, command)?).await?;
+    let accepted = proposals::submit(node, caller, AdminWrite::new(request_id, command)?).await?;
     if !accepted.changed {
         return Err(Status::aborted(format!("automation '{name}' has changed meanwhile; try again")));
     }

@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::events::pages::{from_cluster, lost_text};
 use super::{ResponseStream, streams};
-use crate::servers::Node;
+use crate::node::Node;
 
 const CHUNK_BYTES: usize = 512 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;

@@ -12,9 +12,10 @@ use starling_raft::consensus::RaftStatus;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::monitoring::overview;
-use super::{Caller, DEEP_CHECK_MAX, lists};
-use crate::servers::Node;
+use super::{DEEP_CHECK_MAX, lists};
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::other_nodes;
 use crate::servers::errors::propose_status;
 use crate::servers::health::not_ready_reason;
 
@@ -38,7 +39,7 @@ pub(super) async fn status(node: Arc<Node>) -> Result<ClusterStatusResponse, Sta
         voters: numbers(&raft.voters),
         learners: numbers(&raft.learners),
         quorum: raft.has_quorum,
-        problem: problem(consensus.node_id(), &raft, &overview::live(running), not_ready_reason(&node)),
+        problem: problem(consensus.node_id(), &raft, &other_nodes::live(running), not_ready_reason(&node)),
         nodes: lists::all_nodes(running, &applied.state),
         snapshots_installed: raft.snapshots_installed,
         log_time_us: applied.state.cluster.log_time.as_micros(),

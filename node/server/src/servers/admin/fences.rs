@@ -11,10 +11,12 @@ use starling_proto::admin::{SetFenceRequest, WhenCutOff as WhenCutOffWire, Write
 use starling_raft::consensus::AppliedState;
 use tonic::Status;
 
+use super::invalid;
 use super::release_checks::signature_compatibility;
-use super::writes::{AdminWrite, propose};
-use super::{Caller, invalid};
-use crate::servers::Node;
+use super::writes::propose;
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::proposals::AdminWrite;
 
 pub(super) fn set_fence(request: &SetFenceRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;

@@ -14,9 +14,10 @@ use starling_resources::document::spec_of;
 use tokio::sync::Mutex;
 use tonic::Status;
 
-use super::writes::{self, AdminWrite};
-use super::{Caller, lists, resource_permissions, resources};
-use crate::servers::Node;
+use super::{lists, resource_permissions, resources};
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::proposals::{self, AdminWrite};
 
 /// Maximum number of attempts. Each retry follows a conflict with another change of the job.
 const ATTEMPTS_MAX: usize = 100;
@@ -147,7 +148,7 @@ async fn change<T>(
         let Some(command) = command else { return Ok((answer, applied.index.get())) };
         // A repeated request id would get the first response again. `take` empties it, so each retry gets a new id.
         let write = AdminWrite::new(std::mem::take(&mut request_id), Command::Resource(command))?;
-        let accepted = writes::submit(node, caller, write).await?;
+        let accepted = proposals::submit(node, caller, write).await?;
         if accepted.changed {
             return Ok((answer, accepted.log_index.get()));
         }

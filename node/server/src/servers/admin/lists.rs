@@ -31,13 +31,14 @@ use starling_serving::request_schema::declared;
 use starling_serving::routing::routing_table::VersionId;
 use tonic::Status;
 
-use super::monitoring::overview::{LEADER_TIMEOUT, per_second, reports_for};
+use super::invalid;
+use super::monitoring::overview::{per_second, reports_for};
 use super::release_checks::rollback;
-use super::{Caller, invalid};
-use crate::servers::Node;
+use crate::caller::Caller;
+use crate::node::{Node, RunningNode};
+use crate::other_nodes::{self, LEADER_TIMEOUT};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::errors::{infer_status, propose_status, read_status};
-use crate::servers::node::RunningNode;
 
 /// Reads the cluster state: this node's copy if `stale` is set, and otherwise with a linearizable read.
 pub(super) async fn state(
@@ -143,7 +144,7 @@ pub(super) async fn versions(
     let timeout = LEADER_TIMEOUT.min(caller.timeout / 2);
     let reports =
         if request.with_usage { reports_for(running, only_model, timeout).await.ok() } else { None };
-    let live = super::monitoring::overview::live(running);
+    let live = other_nodes::live(running);
     let usage = reports.as_ref().map(|reports| {
         let cluster =
             ClusterView { state: &applied.state, live: &live, reports, now: Timestamp::now(), only_model };

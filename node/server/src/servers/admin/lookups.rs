@@ -18,8 +18,9 @@ use tonic::Status;
 
 use super::release_checks::recent_fields::{self, WINDOW_TEXT};
 use super::resources::{find_visible, key};
-use super::{Caller, invalid, lists, upstream};
-use crate::servers::node::RunningNode;
+use super::{invalid, lists, upstream};
+use crate::caller::Caller;
+use crate::node::RunningNode;
 
 /// Maximum number of fields in a response. Values are truncated too, so a response fits gRPC's usual size limit.
 const FIELDS_MAX: usize = 1_000;

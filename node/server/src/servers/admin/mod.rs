@@ -32,15 +32,14 @@ use std::time::Duration;
 
 pub use other_nodes::PeerAdminService;
 pub use rollouts::PeerRolloutService;
-use starling_domain::{Principal, RequestId};
+use starling_domain::RequestId;
 use starling_proto::admin::admin_server::Admin;
 use starling_proto::admin::*;
-use starling_resources::tokens::Role;
 use tonic::{Request, Response, Result, Status, Streaming};
 use uuid::Uuid;
 
 pub(super) use self::events::pages::{EventFilter, lost_text, page};
-pub(super) use self::events::recent_changes::ChangeCache;
+pub(crate) use self::events::recent_changes::ChangeCache;
 pub(super) use self::monitoring::quality::label_access;
 pub use self::monitoring::quality::start_quality_monitor;
 use self::monitoring::{
@@ -50,14 +49,15 @@ use self::release_checks::new_inputs;
 use self::streams::ResponseStream;
 pub use self::versions::deployer::Deployer;
 use self::versions::{audited, inspect, model_sample, pull, push};
-use super::Node;
-use super::auth::auth_context::{AuthContext, ModelPatterns};
-use super::auth::code_permission::CodePermission;
+use super::auth::auth_context::AuthContext;
 use super::auth::security::bearer;
 use super::errors::infer_status;
 use super::grpc::auth;
 use super::grpc_calls::grpc_calls;
 use super::transport::starling_headers;
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::proposals::AdminWrite;
 
 /// Extra time for a deep `ClusterVerify`, which reads all files at a throttled rate.
 const DEEP_CHECK_MAX: Duration = Duration::from_secs(60 * 60);
@@ -65,21 +65,6 @@ const DEEP_CHECK_MAX: Duration = Duration::from_secs(60 * 60);
 #[derive(Clone)]
 pub struct AdminService {
     node: Arc<Node>,
-}
-
-/// Data of a call that is not in its message.
-#[derive(Clone)]
-struct Caller {
-    principal: Principal,
-    /// The models that the caller's token may access.
-    models: ModelPatterns,
-    role: Role,
-    /// Whether the caller may push models that run code, such as Python models.
-    code: CodePermission,
-    /// Time until the caller's deadline, or else the default timeout.
-    timeout: Duration,
-    /// The bearer token that the caller has presented.
-    token: Option<Arc<str>>,
 }
 
 impl AdminService {
@@ -262,7 +247,7 @@ impl AdminService {
     }
 
     /// Deletes a model or a version. `force` deletes audited ones too.
-    async fn delete(&self, caller: Caller, write: writes::AdminWrite, force: bool) -> Result<WriteResponse> {
+    async fn delete(&self, caller: Caller, write: AdminWrite, force: bool) -> Result<WriteResponse> {
         let node = self.node.clone();
         self.on_control(self.write_timeout(&caller), async move {
             upstream::check_deletion(&node.running()?.consensus.applied().state, &caller, &write.command)?;
@@ -278,8 +263,7 @@ impl AdminService {
     async fn set_route(&self, caller: Caller, request: SetRouteRequest) -> Result<WriteResponse> {
         let force = request.force;
         let allows_unavailable = request.allow_unavailable;
-        let write =
-            writes::AdminWrite { allows_unavailable, ignores_callers: force, ..writes::set_route(request)? };
+        let write = AdminWrite { allows_unavailable, ignores_callers: force, ..writes::set_route(request)? };
         self.write_route(caller, write, force).await
     }
 

@@ -4,8 +4,9 @@ use starling_proto::admin::{OpenPageRequest, OpenPageResponse};
 use tonic::{Request, Status};
 
 use super::lists;
+use crate::node::Node;
+use crate::servers::Peer;
 use crate::servers::auth::security::bearer;
-use crate::servers::{Node, Peer};
 
 pub(super) fn open_page(node: &Node, request: &Request<OpenPageRequest>) -> Result<OpenPageResponse, Status> {
     let running = node.running()?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use starling_proto::admin::ResourceDetail;
 
-use crate::servers::node::RunningNode;
+use crate::node::RunningNode;
 
 /// After this time, the response contains only what the log knows.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,13 +1,11 @@
 //! Lets batch jobs, replays of logged requests and CLI commands call the service of a remote version.
 //! A *remote version* forwards its predictions to an external service instead of running a model.
 
-use std::path::Path;
-
 use starling_connectors::remotes::Remote;
-use starling_connectors::remotes::through_node::{self, RemoteAccess};
+use starling_connectors::remotes::through_node;
 use starling_domain::State;
 use starling_engine::mlserver::{ONLY_MESSAGES, may_take_messages};
-use starling_engine::remote::{CallMetadata, REMOTE_FILE, RemoteCall, RemoteLink};
+use starling_engine::remote::{CallMetadata, RemoteCall, RemoteLink};
 use starling_engine::runs::run_stop::RunStop;
 use starling_jobs::Job;
 use starling_proto::admin::{CallRemoteRequest, CallRemoteResponse};
@@ -17,7 +15,7 @@ use starling_serving::request_schema::declared::has_mlserver_setting;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use crate::servers::Node;
+use crate::node::Node;
 
 /// Limits concurrent calls, because each one blocks a thread while it waits.
 static CALLS: Semaphore = Semaphore::const_new(32);
@@ -84,20 +82,4 @@ pub(super) fn check_stream(state: &State, document: &str) -> Result<(), Status> 
         ))),
         None => Ok(()),
     }
-}
-
-/// Returns the address and secret file with which a worker process calls the service through this node. Returns `None`
-/// unless the folder `files` holds a remote version, so that workers for other models do not get the node's secret.
-pub(super) fn access(node: &Node, model: &str, files: &Path) -> Option<RemoteAccess> {
-    if !files.join(REMOTE_FILE).is_file() {
-        return None;
-    }
-    let (server, secret_file) = node.own_address.get()?.clone();
-    Some(RemoteAccess { model: model.to_owned(), server, secret_file })
-}
-
-/// Whether `files` are those of a remote version whose service must get only live requests.
-pub(super) fn has_side_effects(node: &Node, model: &str, files: &Path) -> bool {
-    let link = || RemoteLink::from_version(&node.onnx.clone().for_model(Some(model)), files);
-    files.join(REMOTE_FILE).is_file() && link().and_then(|link| link.check_repeatable()).is_err()
 }

@@ -19,13 +19,14 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use super::events::pages::from_cluster;
-use super::other_nodes::client;
-use super::writes::{AdminWrite, answer, submit};
-use super::{Caller, request_id};
+use super::request_id;
+use crate::caller::Caller;
+use crate::node::{Node, RunningNode};
+use crate::other_nodes::client;
+use crate::proposals::{AdminWrite, answer, submit};
 use crate::servers::errors::{propose_status, read_status};
-use crate::servers::node::RunningNode;
+use crate::servers::handover;
 use crate::servers::removals::RemovalKey;
-use crate::servers::{Node, handover};
 
 /// Maximum number of models or versions that a message lists.
 const NAMED_MAX: usize = 5;

@@ -16,8 +16,8 @@ use starling_resources::model_env::Env;
 use starling_resources::tokens::{Role, Token};
 use tonic::Status;
 
-use super::Caller;
 use super::team_permissions::{self, MEMBER_KINDS};
+use crate::caller::Caller;
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::auth::scope::Scope;
 use crate::servers::auth::security;

@@ -33,18 +33,19 @@ use tonic::{Result, Status};
 use super::events::pages::{EventFilter, lost_text, lost_time_us, page, page_back};
 use super::monitoring::{overview, quality};
 use super::release_checks::signature_compatibility::joined;
-use super::writes::{self, AdminWrite};
 use super::{
-    AdminService, Caller, ResponseStream, automations, invalid, jobs, lists, lookups, progress, remotes,
+    AdminService, ResponseStream, automations, invalid, jobs, lists, lookups, progress, remotes,
     resource_permissions, streams, team_conflicts,
 };
-use crate::servers::Node;
+use crate::caller::Caller;
+use crate::node::{Node, RunningNode};
+use crate::other_nodes;
+use crate::proposals::{self, AdminWrite};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::auth::scope::{Access, ResourceView, Scope};
 use crate::servers::auth::security;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
-use crate::servers::node::RunningNode;
 
 const PAGE_LENGTH: usize = 500;
 const PAGE_BYTES: usize = 4 << 20;
@@ -94,7 +95,7 @@ impl AdminService {
                 progress::add(node.running()?, resource.uid.get(), &mut details, timeout).await;
             }
             if key.kind.as_str() == Alert::NAME && !stale && !details.is_empty() {
-                let within = overview::LEADER_TIMEOUT.min(timeout / 2);
+                let within = other_nodes::LEADER_TIMEOUT.min(timeout / 2);
                 add_current_values(node.running()?, &applied.state, &models, resource, &mut details, within)
                     .await;
             }
@@ -146,7 +147,10 @@ impl AdminService {
                 return Ok(WriteResponse { changed, notice, ..WriteResponse::default() });
             }
             let write = AdminWrite::new(&request.request_id, command)?;
-            Ok(WriteResponse { notice, ..writes::answer(&writes::submit(&node, &caller, write).await?) })
+            Ok(WriteResponse {
+                notice,
+                ..proposals::answer(&proposals::submit(&node, &caller, write).await?)
+            })
         })
         .await
     }
@@ -210,7 +214,7 @@ impl AdminService {
             if security::check(role, Role::Deployer).is_ok() {
                 quality::measure_for_test(&node, &state, &condition, &models, &mut reports).await?;
             }
-            let live = overview::live(running);
+            let live = other_nodes::live(running);
             let readings =
                 overview::with_context(running, &state, &live, &reports, &models, |mut context| {
                     alerts::test(&condition, &mut context)
@@ -268,7 +272,7 @@ async fn keep_retention(node: &Node, caller: &Caller, key: &ResourceKey) -> Resu
     let state = lists::state(node.running()?, false, caller.timeout / 2).await?.state;
     let Some(capture) = state.resources.get(key) else { return Ok(()) };
     for command in retention::before_deletion(&state, capture) {
-        writes::submit(node, caller, AdminWrite::new("", command)?).await?;
+        proposals::submit(node, caller, AdminWrite::new("", command)?).await?;
     }
     Ok(())
 }
@@ -339,7 +343,7 @@ async fn put(node: &Arc<Node>, caller: Caller, request: PutResourceRequest) -> R
     }
 
     let write = AdminWrite::new(&request.request_id, command)?;
-    let accepted = writes::submit(node, &caller, write).await?;
+    let accepted = proposals::submit(node, &caller, write).await?;
     team_conflicts::check_stored(node, &caller, &key, &text).await?;
     let changed = accepted.changed;
     let log_index = accepted.log_index.get();
@@ -395,7 +399,7 @@ async fn add_current_values(
     timeout: Duration,
 ) {
     let reports = running.inference.reports().cached(timeout).await.unwrap_or_default();
-    let live = overview::live(running);
+    let live = other_nodes::live(running);
     let current = |mut context: EvaluationContext<'_>| CurrentValues::new(alert, &mut context);
     let Some(current) = overview::with_context(running, state, &live, &reports, models, current) else {
         return;

@@ -9,8 +9,9 @@ use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::Caller;
-use crate::servers::{AuthError, Node};
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::servers::AuthError;
 
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -13,8 +13,9 @@ use starling_resources::{Kind, all_of};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tonic::Status;
 
-use super::{Caller, invalid, lists};
-use crate::servers::Node;
+use super::{invalid, lists};
+use crate::caller::Caller;
+use crate::node::Node;
 
 /// Held from the check of a team or a job until it is stored, because `apply` sends its documents at once. Jobs
 /// share it.

@@ -10,10 +10,10 @@ use starling_domain::{Command, Model, ModelCommand, RolloutCommand, State, Versi
 use starling_serving::request_schema::{Presence, RequestSchema, bindings};
 use tonic::Status;
 
-use super::Caller;
 use super::release_checks::recent_fields::{self, WINDOW_TEXT};
+use crate::caller::Caller;
+use crate::node::RunningNode;
 use crate::servers::auth::scope::Scope;
-use crate::servers::node::RunningNode;
 
 /// The distinct names of models. Those that the caller may not see become a count.
 pub(in crate::servers) fn visible_names(scope: Scope<'_>, models: Vec<String>) -> Vec<String> {

@@ -1,12 +1,10 @@
-//! Converts admin requests to commands for the Raft log, proposes them, and converts the outcomes to responses.
+//! Converts admin requests to commands for the Raft log, and runs their proposals with a timeout.
 
 use std::time::Duration;
 
 use starling_api::route_in;
-use starling_domain::routes::fence::FenceCommand;
 use starling_domain::{
-    Accepted, Command, Epoch, MemberCommand, ModelCommand, NodeId, PartsPerMillion, RequestId,
-    RolloutCommand, RouteCommand, State, VersionRef,
+    Command, Epoch, MemberCommand, ModelCommand, NodeId, PartsPerMillion, RouteCommand, VersionRef,
 };
 use starling_proto::admin::{
     ConfigureRouteRequest, DeclareRouteRequest, DeleteModelRequest, DeleteVersionRequest, DrainNodeRequest,
@@ -17,22 +15,9 @@ use tonic::Status;
 use super::fences::write_route;
 use super::release_checks::traffic_rule::STRAGGLER_TIMEOUT;
 pub(super) use super::release_checks::traffic_rule::propose;
-use super::rollouts::{check_name_is_free, find};
-use super::{AdminService, Caller, invalid, request_id};
-use crate::servers::Node;
-use crate::servers::auth::auth_context::ModelPatterns;
-use crate::servers::errors::propose_status;
-
-/// A command with its request id. A retry with the same id gets the first response.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct AdminWrite {
-    pub(super) request_id: RequestId,
-    pub(super) command: Command,
-    /// Whether traffic may move to a version that cannot serve requests.
-    pub(super) allows_unavailable: bool,
-    /// Whether traffic may return to a version that needs inputs which recent requests did not send.
-    pub(super) ignores_callers: bool,
-}
+use super::{AdminService, invalid, request_id};
+use crate::caller::Caller;
+use crate::proposals::AdminWrite;
 
 impl AdminWrite {
     pub(super) fn new(id: &str, command: Command) -> Result<Self, Status> {
@@ -65,77 +50,6 @@ impl AdminService {
     pub(super) fn write_timeout(&self, caller: &Caller) -> Duration {
         (caller.timeout + self.node.settings.load_timeout + STRAGGLER_TIMEOUT) * 2
     }
-}
-
-/// Proposes a command, and waits for the decision.
-pub(super) async fn submit(node: &Node, caller: &Caller, write: AdminWrite) -> Result<Accepted, Status> {
-    let AdminWrite { request_id, command, .. } = write;
-    let consensus = &node.running()?.consensus;
-    check_access(&caller.models, &consensus.applied().state, &command)?;
-    let proposed = consensus.propose(&caller.principal, request_id, command, caller.timeout).await;
-    proposed.map_err(|error| propose_status(&error))
-}
-
-/// Checks that the caller's token covers the command's model. For resources, `resource_permissions.rs` does so.
-pub(super) fn check_access(models: &ModelPatterns, state: &State, command: &Command) -> Result<(), Status> {
-    if models.are_all() || matches!(command, Command::Resource(_)) {
-        return Ok(());
-    }
-    models.check(model_of(command, state, models)?)?;
-    match command {
-        Command::Rollout(RolloutCommand::Start { name, .. }) => {
-            check_name_is_free(state, name.as_str(), models)
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Returns the only model that a command changes; empty if it concerns no single model.
-fn model_of<'a>(command: &'a Command, state: &'a State, models: &ModelPatterns) -> Result<&'a str, Status> {
-    use ModelCommand::{
-        DeleteModel, DeleteVersion, MarkFailed, MarkReady, Recall, RegisterVersion, SetClasses, SetMemory,
-        SetOrigin, SetPlacement, SetSize,
-    };
-
-    Ok(match command {
-        Command::Model(
-            RegisterVersion { model, .. }
-            | MarkReady { model, .. }
-            | MarkFailed { model, .. }
-            | Recall { model, .. }
-            | DeleteVersion { model, .. }
-            | DeleteModel { model }
-            | SetPlacement { model, .. }
-            | SetOrigin { model, .. }
-            | SetClasses { model, .. }
-            | SetMemory { model, .. }
-            | SetSize { model, .. },
-        )
-        | Command::Route(
-            RouteCommand::Set { model, .. }
-            | RouteCommand::Configure { model, .. }
-            | RouteCommand::Declare { model, .. },
-        ) => model.as_str(),
-        Command::Route(RouteCommand::Fence(FenceCommand::Set { model, .. })) => model.as_str(),
-        Command::Rollout(RolloutCommand::Start { spec, .. }) => spec.model.as_str(),
-        Command::Rollout(
-            RolloutCommand::Pause { name }
-            | RolloutCommand::Resume { name }
-            | RolloutCommand::Promote { name, .. }
-            | RolloutCommand::Abort { name, .. }
-            | RolloutCommand::Undo { name }
-            | RolloutCommand::SetArms { name, .. }
-            | RolloutCommand::Steer { name, .. }
-            | RolloutCommand::DropLearning { name, .. },
-        ) => find(state, name.as_str(), models)?.spec.model.as_str(),
-        _ => "",
-    })
-}
-
-pub(super) fn answer(accepted: &Accepted) -> WriteResponse {
-    let log_index = accepted.log_index.get();
-    let changed = accepted.changed;
-    WriteResponse { log_index, changed, notice: String::new() }
 }
 
 pub(super) fn delete_model(request: DeleteModelRequest) -> Result<AdminWrite, Status> {

@@ -9,6 +9,7 @@ use starling_monitoring::alerts::matches_pattern;
 use starling_resources::tokens::Role;
 
 use super::code_permission::{CodeForbidden, CodePermission};
+use crate::error::OperationError;
 
 /// Stored in the extensions of each admitted request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,6 +118,12 @@ impl ModelPatterns {
 }
 
 impl From<ModelForbidden> for InferError {
+    fn from(error: ModelForbidden) -> Self {
+        Self::NotFound(error.to_string())
+    }
+}
+
+impl From<ModelForbidden> for OperationError {
     fn from(error: ModelForbidden) -> Self {
         Self::NotFound(error.to_string())
     }

@@ -450,8 +450,9 @@ mod tests {
 
     use super::*;
     use crate::config::{RawSettings, resolve};
+    use crate::node::Node;
     use crate::servers::grpc::SERVICES;
-    use crate::servers::{Node, metrics, rest};
+    use crate::servers::{metrics, rest};
 
     /// Paths of all methods in the served services, and whether each takes a stream.
     fn declared() -> BTreeSet<(String, bool)> {

@@ -13,8 +13,9 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::session::{self, Session, SessionUser};
+use crate::node::Node;
+use crate::servers::Peer;
 use crate::servers::errors::{propose_status, read_status};
-use crate::servers::{Node, Peer};
 
 /// Maximum number of sessions that are listed for one user.
 const SESSIONS_MAX: usize = 32;

@@ -11,8 +11,9 @@ use starling_resources::{Secret, all_of};
 use super::auth_context::AuthContext;
 use super::endpoints::SIGNED;
 use super::security::AuthError;
+use crate::node::Node;
+use crate::servers::Peer;
 use crate::servers::rest::RestError;
-use crate::servers::{Node, Peer};
 
 /// Returns the caller. One without a token becomes a deployer if its signature fits the secret of the automation.
 pub(crate) async fn admit(

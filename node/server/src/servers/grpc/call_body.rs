@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::is_compressed;
 use super::long_stream::OffloadSignal;
-use crate::servers::Node;
+use crate::node::Node;
 use crate::servers::auth::endpoints::Endpoint;
 use crate::servers::errors::infer_status;
 use crate::servers::transport::large_messages::MESSAGE_BYTES_MAX;

@@ -18,6 +18,8 @@ use starling_serving::{DecisionParameters, Inference, Prediction, RequestContext
 use tonic::Status;
 
 use super::{PREFIX_BYTES, is_compressed};
+use crate::node::Node;
+use crate::servers::RequestBody;
 use crate::servers::entry::Caller;
 use crate::servers::errors::infer_status;
 use crate::servers::transport::answer_body::ResponseBody;
@@ -25,7 +27,6 @@ use crate::servers::transport::body_buffer::BodyBuffer;
 use crate::servers::transport::large_messages::MESSAGE_BYTES_MAX;
 use crate::servers::transport::read_timeouts::{ReadAbort, ReadLimits, ReadTimer};
 use crate::servers::transport::starling_headers;
-use crate::servers::{Node, RequestBody};
 
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::one_task::Outcomes;
 use super::stream::{STREAM_CONCURRENCY, StreamCaller, StreamResponse, to_stream_message};
-use crate::servers::Node;
+use crate::node::Node;
 use crate::servers::grpc_calls::grpc_calls;
 
 pub(super) fn server(node: &Arc<Node>) -> MessagesServer<MessagesService> {

@@ -26,12 +26,13 @@ use tonic::{Status, Streaming};
 
 use super::auth;
 use super::in_order::in_order;
+use crate::node::Node;
 use crate::servers::auth::auth_context::AuthContext;
 use crate::servers::entry::RequestId;
 use crate::servers::errors::infer_status;
 use crate::servers::transport::answer_backpressure::{UnreadResponse, UnsentResponses};
 use crate::servers::wrong_input::Sender;
-use crate::servers::{Node, Peer, Security};
+use crate::servers::{Peer, Security};
 
 /// Maximum number of requests of one stream that run or wait for their turn.
 pub(super) const STREAM_CONCURRENCY: usize = 64;

@@ -14,11 +14,12 @@ use starling_domain::ResourceName;
 
 use super::error::RestError;
 use super::json_response;
+use crate::node::Node;
 use crate::servers::auth::auth_context::AuthContext;
 use crate::servers::auth::signed;
 use crate::servers::transport::limits;
 use crate::servers::transport::limits::BodyLimit;
-use crate::servers::{AdminService, Node, Peer};
+use crate::servers::{AdminService, Peer};
 
 const BODY_MAX: BodyLimit = BodyLimit::Fixed(1024 * 1024);
 /// Event that GitHub sends when a webhook is set up.

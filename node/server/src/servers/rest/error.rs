@@ -16,8 +16,8 @@ use starling_engine::remote::RawReply;
 use starling_monitoring::feedback::FeedbackError;
 use tonic::{Code, Status};
 
+use crate::node::Starting;
 use crate::servers::errors::{feedback_http, infer_http, reply_status};
-use crate::servers::node::Starting;
 use crate::servers::transport::limits::BodyError;
 use crate::servers::transport::read_timeouts::ReadAbort;
 

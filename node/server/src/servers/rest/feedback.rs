@@ -20,10 +20,11 @@ use starling_tensors::json_text::{Json, JsonKind};
 
 use super::error::RestError;
 use super::json_response;
+use crate::node::Node;
 use crate::servers::auth::auth_context::AuthContext;
+use crate::servers::feedback;
 use crate::servers::transport::limits::{self, BodyLimit};
 use crate::servers::transport::read_timeouts::ReadLimits;
-use crate::servers::{Node, feedback};
 
 /// Maximum number of items in one request. Each takes far more memory than its text.
 const REST_ITEMS_MAX: usize = 100_000;

@@ -30,6 +30,8 @@ use super::error::{RestError, relayed};
 use super::orca::LoadFormat;
 use super::rows::{self, RowsPath};
 use super::target::ModelPath;
+use crate::node::Node;
+use crate::servers::Peer;
 use crate::servers::auth::auth_context::AuthContext;
 use crate::servers::entry::{Caller, RequestId};
 use crate::servers::rest::response_format::ResponseFormat;
@@ -38,7 +40,6 @@ use crate::servers::transport::large_messages::JSON_BYTES_MAX;
 use crate::servers::transport::limits::{self, BodyLimit};
 use crate::servers::transport::read_timeouts::ReadLimits;
 use crate::servers::transport::starling_headers;
-use crate::servers::{Node, Peer};
 
 /// In Triton's binary format, the length of the JSON that precedes the tensor data. 0 means a single raw tensor.
 const JSON_LENGTH_HEADER: HeaderName = HeaderName::from_static("inference-header-content-length");

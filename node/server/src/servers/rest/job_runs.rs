@@ -17,10 +17,11 @@ use starling_resources::Kind;
 
 use super::error::RestError;
 use super::json_response;
+use crate::node::Node;
+use crate::servers::AdminService;
 use crate::servers::auth::auth_context::AuthContext;
 use crate::servers::transport::limits;
 use crate::servers::transport::limits::BodyLimit;
-use crate::servers::{AdminService, Node};
 
 const BODY_MAX: BodyLimit = BodyLimit::Fixed(4 * 1024);
 

@@ -32,7 +32,8 @@ use starling_api::unsupported::Unsupported;
 use tower_http::decompression::RequestDecompressionLayer;
 
 use super::auth::endpoints::{INVOCATIONS, INVOCATIONS_VERSION, REST_INFER, REST_INFER_VERSION, SIGNED};
-use super::{Node, grpc, health};
+use super::{grpc, health};
+use crate::node::Node;
 
 /// All routes of the REST port, except those of the web UI.
 pub(super) fn router(node: &Arc<Node>) -> Router {

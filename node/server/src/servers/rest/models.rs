@@ -20,7 +20,7 @@ use starling_serving::Inference;
 use super::error::RestError;
 use super::json_response;
 use super::target::ModelPath;
-use crate::servers::Node;
+use crate::node::Node;
 use crate::servers::auth::auth_context::AuthContext;
 use crate::servers::health::describe_missing;
 

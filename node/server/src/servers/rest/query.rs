@@ -14,10 +14,11 @@ use starling_proto::admin::{AnswerFormat, QueryRequest};
 use tokio_util::io::ReaderStream;
 
 use super::error::RestError;
+use crate::node::Node;
 use crate::servers::auth::auth_context::AuthContext;
+use crate::servers::inference_log;
 use crate::servers::transport::limits;
 use crate::servers::transport::limits::BodyLimit;
-use crate::servers::{Node, inference_log};
 
 const BODY_MAX: BodyLimit = BodyLimit::Fixed(1024 * 1024);
 

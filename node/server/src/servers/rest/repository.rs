@@ -13,10 +13,11 @@ use serde_json::{Map, Value, json};
 use super::error::RestError;
 use super::json_response;
 use super::target::ModelPath;
+use crate::node::Node;
 use crate::servers::auth::auth_context::AuthContext;
+use crate::servers::repository;
 use crate::servers::transport::limits;
 use crate::servers::transport::limits::BodyLimit;
-use crate::servers::{Node, repository};
 
 /// Bodies of these requests are only a few words long.
 const BODY_MAX: BodyLimit = BodyLimit::Fixed(1024 * 1024);

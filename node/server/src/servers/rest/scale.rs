@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::error::RestError;
 use super::json_response;
-use crate::servers::Node;
+use crate::node::Node;
 
 const UNKNOWN: &str = "the number of nodes wanted is not known; keep the present size. Either this node does not \
                        reach a leader, or not all nodes have reported their load yet: see `starling status`";

@@ -16,7 +16,7 @@ use starling_serving::Inference;
 use starling_serving::scheduling::admission::{Admission, ReceivePermit};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::servers::Node;
+use crate::node::Node;
 
 /// Smallest chunk that extends the time limit: 1 KiB, or a sixteenth of the received data if that is more.
 const CHUNK_BYTES_MIN: usize = 1024;

@@ -28,7 +28,8 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::servers::{self, Node};
+use crate::node::Node;
+use crate::servers;
 use clock::Clock;
 use delivery::OtlpSender;
 use deltas::ExportedTotals;

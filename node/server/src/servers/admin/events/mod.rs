@@ -22,11 +22,11 @@ use tonic::{Code, Status};
 
 use self::event_text::{about, describe, model_of, new_weights};
 use self::pages::{EventFilter, HISTORY_LOST, lost_text, lost_time_us, page, page_back};
-use super::{Caller, ResponseStream, streams};
-use crate::servers::Node;
+use super::{ResponseStream, streams};
+use crate::caller::Caller;
+use crate::node::{Node, RunningNode};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::auth::scope::Scope;
-use crate::servers::node::RunningNode;
 
 /// Number of events that are read at a time.
 const PAGE: usize = 256;

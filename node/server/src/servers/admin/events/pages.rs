@@ -12,7 +12,7 @@ use starling_raft::cluster_node::{ClusterNode, EventReader};
 use starling_raft::log::history::{HistoryError, HistoryGap, HistoryPage, HistoryRecord, OlderEvents};
 use tonic::Status;
 
-use crate::servers::node::RunningNode;
+use crate::node::RunningNode;
 
 /// Kind of the entry that represents lost events in a stream of events. It has their last index, so a client
 /// that continues after it does not get it again.

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 use super::event_text::about;
 use super::pages::{EventFilter, index_after, page, page_back};
 use super::to_wire_reversed;
-use crate::servers::node::RunningNode;
+use crate::node::RunningNode;
 
 /// A change may be the cause if it happened at most this long before the problem.
 const CAUSE_WINDOW: Duration = Duration::from_mins(10);
@@ -29,7 +29,7 @@ const CACHE_ENTRIES_MAX: usize = 1_000;
 
 /// Search results by object and problem start. The history is immutable, so they never become stale.
 #[derive(Default)]
-pub(in crate::servers) struct ChangeCache(Mutex<HashMap<(String, u64), Option<Change>>>);
+pub(crate) struct ChangeCache(Mutex<HashMap<(String, u64), Option<Change>>>);
 
 /// Adds the preceding change to each problem's `finding`, which is its message for the client. For a rollout that is
 /// *held* (waiting for a user), also sets the time at which the problem started.

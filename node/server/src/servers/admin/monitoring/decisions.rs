@@ -16,11 +16,10 @@ use starling_proto::inference::infer_parameter::ParameterChoice;
 use starling_serving::request::recent_decisions::{DecisionRecord, KeyOrigin, RecordFilter};
 use tonic::Status;
 
-use crate::servers::Node;
-use crate::servers::admin::other_nodes::{OtherNode, query_selected};
+use crate::node::{Node, RunningNode};
+use crate::other_nodes::{OtherNode, query_selected};
 use crate::servers::admin::{invalid, lists};
 use crate::servers::auth::auth_context::ModelPatterns;
-use crate::servers::node::RunningNode;
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: u32 = 10_000;

@@ -15,9 +15,9 @@ use starling_resources::Kind;
 use starling_resources::periods::{self, PeriodLength};
 use tonic::Status;
 
-use super::factors::{named, version_of};
-use crate::servers::Node;
+use crate::node::Node;
 use crate::servers::admin::{invalid, lists};
+use crate::stored_versions::{named, version_of};
 
 /// Time limit of the call, which is the longest that a query may have.
 pub(crate) const TIMEOUT: Duration = Duration::from_mins(10);

@@ -22,10 +22,9 @@ use starling_serving::routing::rule_matching::Attributes;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use crate::servers::Node;
+use crate::node::{Node, RunningNode};
 use crate::servers::admin::events::pages::{reader, unreadable};
 use crate::servers::admin::invalid;
-use crate::servers::node::RunningNode;
 
 /// Limits the number of requests that replay the history at the same time.
 static REPLAY_PERMITS: Semaphore = Semaphore::const_new(2);

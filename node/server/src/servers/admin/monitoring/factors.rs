@@ -7,9 +7,7 @@ use std::sync::Arc;
 
 use prost::Message;
 use starling_domain::decision::Decision;
-use starling_domain::{Model, State, Version, VersionRef};
-use starling_engine::PythonSettings;
-use starling_engine::devices::Device;
+use starling_domain::{Model, State, Version};
 use starling_engine::explanations::FactorOptions;
 use starling_monitoring::explanations::worker_protocol::{ExplainTask, explain};
 use starling_monitoring::inference_log::{LoggedCases, VersionBackground, recorded_inputs};
@@ -21,14 +19,13 @@ use starling_proto::admin::{
 };
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::explanations::seed_of;
-use starling_serving::request_schema::declared;
 use tonic::Status;
 
 use super::logged_rows::{self, LoggedRow};
-use crate::servers::Node;
-use crate::servers::admin::{Caller, invalid};
-use crate::servers::errors::artifact_status;
-use crate::servers::node::RunningNode;
+use crate::caller::Caller;
+use crate::node::{Node, RunningNode};
+use crate::servers::admin::invalid;
+use crate::stored_versions::{access, local_model, named, python_on_cpu, version_of};
 
 /// Number of logged rows to average over. They are sampled at random from the newest `NEWEST_ROWS` rows.
 const SAMPLE_ROWS: usize = 100;
@@ -168,21 +165,6 @@ pub(crate) async fn background(
     })
 }
 
-pub(super) fn named<'a>(state: &'a State, name: &str) -> Result<&'a Arc<Model>, Status> {
-    let missing =
-        || Status::not_found(format!("model '{name}' is not found; `starling get models` lists the models"));
-    state.models.get(name).ok_or_else(missing)
-}
-
-/// Finds a version by its label or ordinal. An empty `wanted` selects the stable version.
-pub(super) fn version_of(state: &State, model: &Arc<Model>, wanted: &str) -> Result<Arc<Version>, Status> {
-    let found = match wanted {
-        "" => state.stable_version(model),
-        wanted => model.version(&wanted.parse::<VersionRef>().map_err(invalid)?).cloned(),
-    };
-    found.ok_or_else(|| Status::not_found(format!("model '{}' has no version '{wanted}'", model.name)))
-}
-
 async fn background_of(
     running: &RunningNode,
     state: &State,
@@ -217,31 +199,6 @@ async fn rebuild_request(
     }
 }
 
-/// Returns the file or folder of a version on this node, and fetches it first if needed.
-pub(crate) async fn local_model(node: &Node, version: &Version) -> Result<PathBuf, Status> {
-    let artifacts = node.running()?.artifacts.clone();
-    let digest = version.digest;
-    let file = artifacts.ensure_local(digest, version.size_bytes, node.settings.load_timeout).await;
-    let file = file.map_err(|error| artifact_status(&error))?;
-    let model = tokio::task::spawn_blocking(move || {
-        starling_serving::placement::unpack::settle(&artifacts, digest, file)
-    })
-    .await;
-    let failed =
-        |error: &dyn std::fmt::Display| Status::unavailable(format!("the model cannot be read: {error}"));
-    model.map_err(|panic| failed(&panic))?.map_err(|error| failed(&error))
-}
-
-/// The settings with which a worker process runs a Python version; `None` if this node runs no Python models.
-pub(super) fn python_on_cpu(node: &Node, model: &str, version: &Version) -> Option<PythonSettings> {
-    let python = node.onnx.python().cloned()?;
-    let running = node.running().ok()?;
-    let state = running.consensus.applied().state;
-    let serves_as_declared = running.inference.readiness_view().serves_as_declared(&state, version.digest);
-    let python = python.for_version(version, declared::env(&state, model), serves_as_declared);
-    Some(PythonSettings { devices: vec![Device::Cpu], ..python })
-}
-
 /// Runs the worker process. `top` is the maximum number of factors for each row.
 async fn compute_factors(
     node: &Node,
@@ -256,7 +213,7 @@ async fn compute_factors(
     let python = python_on_cpu(node, model_entry.name.as_str(), version);
     let VersionBackground { factors, sha256, inputs } = background;
     let task = ExplainTask {
-        remote: crate::servers::admin::remotes::access(node, model_entry.name.as_str(), &model),
+        remote: access(node, model_entry.name.as_str(), &model),
         model,
         folder: PathBuf::new(),
         options: factors.options(),

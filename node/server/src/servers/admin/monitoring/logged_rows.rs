@@ -15,8 +15,9 @@ use starling_proto::admin::{AnswerFormat, QueryRequest};
 use tokio::io::AsyncReadExt;
 use tonic::{Code, Status};
 
+use crate::node::Node;
 use crate::servers::auth::auth_context::ModelPatterns;
-use crate::servers::{Node, inference_log};
+use crate::servers::inference_log;
 
 const RESULT_BYTES_MAX: u64 = 16 << 20;
 /// Allows for the difference between the clocks of the nodes that received a push and a request.

@@ -12,9 +12,10 @@ use tokio::sync::mpsc::Sender;
 use tonic::Status;
 use tracing::Level;
 
-use crate::servers::Node;
-use crate::servers::admin::other_nodes::{NODE_TIMEOUT, client, others, requested_peer, unresponsive_node};
-use crate::servers::admin::{Caller, ResponseStream, streams};
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::other_nodes::{NODE_TIMEOUT, client, others, requested_peer, unresponsive_node};
+use crate::servers::admin::{ResponseStream, streams};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::telemetry::{BufferedLine, displayed_text, level_of, newest_lines};
 

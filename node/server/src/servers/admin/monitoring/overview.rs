@@ -19,18 +19,17 @@ use starling_serving::placement::absence::absences;
 use starling_serving::placement::availability::PlacementView;
 use tonic::Status;
 
-use crate::servers::Node;
+use crate::caller::Caller;
+use crate::node::{Node, RunningNode, outdated_members};
+use crate::other_nodes::{LEADER_TIMEOUT, live};
 use crate::servers::admin::cluster::missing_voters;
 use crate::servers::admin::events::pages::from_cluster;
 use crate::servers::admin::events::recent_changes;
+use crate::servers::admin::lists;
 use crate::servers::admin::release_checks::rollback;
-use crate::servers::admin::{Caller, lists};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::auth::scope::Scope;
-use crate::servers::node::{RunningNode, outdated_members};
 
-/// Longest wait for a response from the leader.
-pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for a linearizable read. After it, the node shows its local state.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after its start within which a node discovers all live members.
@@ -239,11 +238,6 @@ async fn wait_for_members(running: &RunningNode, state: &State) {
         health.wait_for(|health| state.members.iter().all(|member| health.healthy.contains(&member.node_id)));
     // A member that has not been seen after this time counts as unresponsive.
     let _ = tokio::time::timeout(remaining, all_healthy).await;
-}
-
-/// Members that are in contact with the leader; without one, those that this node sees through gossip.
-pub(crate) fn live(running: &RunningNode) -> BTreeSet<NodeId> {
-    running.peers.health().borrow().in_contact()
 }
 
 /// Builds the context in which alerts are evaluated, from what this node and the leader know, and calls `evaluate`

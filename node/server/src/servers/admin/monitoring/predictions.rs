@@ -21,8 +21,10 @@ use tonic::Status;
 
 use super::logged_rows::{self, LoggedRow};
 use super::{explain, factors};
-use crate::servers::Node;
-use crate::servers::admin::{Caller, invalid};
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::servers::admin::invalid;
+use crate::stored_versions;
 
 const ROWS_MAX: u32 = 20;
 const LABELS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,7 +63,7 @@ pub(crate) async fn explain(
     if rows.is_empty() {
         // The log outlives its model, so an unknown model is an error only without a match.
         if request.decision.is_empty() {
-            factors::named(&state, &model)?;
+            stored_versions::named(&state, &model)?;
         }
         notes.push(no_match_reason(&state, &model));
         notes.extend(

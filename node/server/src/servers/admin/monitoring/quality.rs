@@ -24,11 +24,9 @@ use starling_proto::peer::{MeasureQualityRequest, NodeReport};
 use starling_rollouts::rollout::job_replay::sample_rows;
 use tonic::{Code, Status};
 
-use super::{factors, overview};
-use crate::servers::Node;
-use crate::servers::admin::other_nodes;
+use crate::node::{Node, RunningNode};
 use crate::servers::auth::auth_context::ModelPatterns;
-use crate::servers::node::RunningNode;
+use crate::{other_nodes, stored_versions};
 
 /// Longest time for one measurement.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_mins(10);
@@ -144,7 +142,7 @@ pub(crate) async fn measure_for_test(
         let running = node.running()?;
         let is_wanted = |name: &str| models.have(name) && condition.covers_model(name);
         let mut checks = running.inference_log.check_drift(state, is_wanted).await;
-        let live = overview::live(running);
+        let live = other_nodes::live(running);
         for report in reports.iter_mut().filter(|report| live.iter().any(|id| id.get() == report.node_id)) {
             report.drifts = std::mem::take(&mut checks);
         }
@@ -162,7 +160,7 @@ pub(crate) async fn measure_for_test(
     for (id, name) in covered {
         results.push(for_alerts((id, window), measure_window(node, name, window).await, &signals));
     }
-    let live = overview::live(node.running()?);
+    let live = other_nodes::live(node.running()?);
     // The first live node's report gets all results, and those of the other live nodes are cleared.
     for report in reports.iter_mut().filter(|report| live.iter().any(|id| id.get() == report.node_id)) {
         report.qualities = std::mem::take(&mut results);
@@ -248,7 +246,7 @@ pub(crate) async fn check(node: &Node, model: &str, document: &str, is_dry_run: 
         names.map_err(crate::servers::admin::invalid)?;
     }
     let Some(address) = quality.unreadable_address(&locations(node)) else { return Ok(()) };
-    let reports = running.inference.reports().cached(overview::LEADER_TIMEOUT).await.unwrap_or_default();
+    let reports = running.inference.reports().cached(other_nodes::LEADER_TIMEOUT).await.unwrap_or_default();
     // A node that has not reported yet may be allowed to read the label table.
     // `places` are the storage locations that a node may access.
     let may_read = |id: u64| {
@@ -280,7 +278,7 @@ async fn recent_state(running: &RunningNode) -> Arc<State> {
 }
 
 fn quality_of(state: &State, model: &str) -> Result<Quality, Status> {
-    factors::named(state, model)?;
+    stored_versions::named(state, model)?;
     Quality::measurable_settings(state, model).map_err(status)
 }
 
@@ -303,8 +301,8 @@ async fn measure_with(
     mut request: QualityRequest,
     confidence: Confidence,
 ) -> Result<QualityResponse, Status> {
-    let model = factors::named(state, &request.model)?;
-    let versions = request.versions.iter().map(|wanted| factors::version_of(state, model, wanted));
+    let model = stored_versions::named(state, &request.model)?;
+    let versions = request.versions.iter().map(|wanted| stored_versions::version_of(state, model, wanted));
     let versions = versions.collect::<Result<Vec<_>, _>>()?;
     request.versions = versions.iter().map(|version| version.label.to_string()).collect();
 
@@ -383,8 +381,8 @@ pub(crate) async fn label_access(
 
 /// The error of an SQL query on a node that may not read the label table at `address`.
 async fn refer_to_reader(running: &RunningNode, state: &State, quality: &Quality, address: &str) -> String {
-    let reports = running.inference.reports().cached(overview::LEADER_TIMEOUT).await.unwrap_or_default();
-    let live = overview::live(running);
+    let reports = running.inference.reports().cached(other_nodes::LEADER_TIMEOUT).await.unwrap_or_default();
+    let live = other_nodes::live(running);
     let reader = state.members.iter().filter(|member| live.contains(&member.node_id)).find(|member| {
         let report = reports.iter().find(|report| report.node_id == member.node_id.get());
         let work = report.and_then(|report| report.work.as_ref());
@@ -432,18 +430,15 @@ fn new_inputs(
 }
 
 async fn to_compare(node: &Node, name: &str, version: &Version) -> VersionToCompare {
-    let file = factors::local_model(node, version).await.map_err(|status| status.message().to_owned());
+    let file = stored_versions::local_model(node, version).await.map_err(|error| error.to_string());
     VersionToCompare {
         version: version.label.to_string(),
         ordinal: version.ordinal.get(),
         has_side_effects: file
             .as_ref()
-            .is_ok_and(|files| crate::servers::admin::remotes::has_side_effects(node, name, files)),
-        remote: file
-            .as_ref()
-            .ok()
-            .and_then(|files| crate::servers::admin::remotes::access(node, name, files)),
+            .is_ok_and(|files| stored_versions::has_side_effects(node, name, files)),
+        remote: file.as_ref().ok().and_then(|files| stored_versions::access(node, name, files)),
         model: file.map(|file| (file, version.signature.clone())),
-        python: factors::python_on_cpu(node, name, version),
+        python: stored_versions::python_on_cpu(node, name, version),
     }
 }

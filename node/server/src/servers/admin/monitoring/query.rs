@@ -19,13 +19,13 @@ use tokio_util::io::ReaderStream;
 use tonic::Status;
 use uuid::Uuid;
 
-use crate::servers::Node;
+use crate::caller::Caller;
+use crate::node::{Node, RunningNode};
 use crate::servers::admin::upstream::visible_names;
-use crate::servers::admin::{Caller, ResponseStream, streams};
+use crate::servers::admin::{ResponseStream, streams};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::auth::scope::Scope;
 use crate::servers::inference_log::{self, QueryFile};
-use crate::servers::node::RunningNode;
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const CHUNKS_WAITING_MAX: usize = 4;

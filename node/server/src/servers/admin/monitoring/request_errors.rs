@@ -10,12 +10,12 @@ use starling_resources::tokens::Role;
 use starling_serving::request::error_texts::{ErrorText, reason_of};
 use tonic::Status;
 
-use crate::servers::Node;
-use crate::servers::admin::other_nodes::{OtherNode, query_all};
-use crate::servers::admin::{Caller, lists};
+use crate::caller::Caller;
+use crate::node::{Node, RunningNode};
+use crate::other_nodes::{OtherNode, query_all};
+use crate::servers::admin::lists;
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::auth::security;
-use crate::servers::node::RunningNode;
 
 const LIMIT_DEFAULT: u32 = 100;
 const LIMIT_MAX: u32 = 10_000;

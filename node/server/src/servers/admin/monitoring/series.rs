@@ -23,8 +23,9 @@ use tonic::Status;
 
 use super::rates;
 use super::rates::SeriesId;
-use crate::servers::Node;
-use crate::servers::admin::{Caller, invalid, lists, resources};
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::servers::admin::{invalid, lists, resources};
 use crate::servers::errors::propose_status;
 
 const DEFAULT_SPAN_S: u64 = 3_600;

@@ -17,12 +17,11 @@ use starling_serving::shadowing::comparison::{OutputMismatch, OutputVerdict};
 use starling_serving::shadowing::examples::{Excerpt, ShadowExample};
 use tonic::Status;
 
-use crate::servers::Node;
-use crate::servers::admin::other_nodes::{OtherNode, query_selected};
-use crate::servers::admin::rollouts;
+use crate::caller::find_rollout;
+use crate::node::{Node, RunningNode};
+use crate::other_nodes::{OtherNode, query_selected};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::errors::infer_status;
-use crate::servers::node::RunningNode;
 
 const LIMIT_DEFAULT: u32 = 32;
 const LIMIT_MAX: u32 = 10_000;
@@ -37,7 +36,7 @@ pub(crate) async fn examples(
     let state = running.consensus.applied().state;
     let rollout = rollout_named(&state, &request.name);
     if rollout.is_some() {
-        rollouts::find(&state, &request.name, &models)?;
+        find_rollout(&state, &request.name, &models)?;
     } else {
         models.check(&request.name)?;
     }

@@ -20,8 +20,8 @@ use starling_serving::request_schema::declared;
 use tonic::Status;
 
 use super::stream_schemas::versions_to_check;
+use crate::node::RunningNode;
 use crate::servers::admin::upstream;
-use crate::servers::node::RunningNode;
 
 #[derive(Debug, Default)]
 struct Consumers {

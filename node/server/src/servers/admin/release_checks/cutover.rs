@@ -19,7 +19,7 @@ use starling_serving::request_schema::{Adapter, Binding, RequestSchema};
 use starling_tensors::{bytes_elements, element_count};
 
 use super::new_inputs::listed;
-use crate::servers::node::RunningNode;
+use crate::node::RunningNode;
 use crate::servers::rest::rows::preview;
 
 /// Maximum number of elements of all blank outputs. A contract has far fewer.

@@ -16,8 +16,8 @@ use tonic::Status;
 
 use super::recent_fields::{self, ClusterFieldCounts, WINDOW_TEXT};
 use super::signature_compatibility::require_one_column_order;
-use crate::servers::admin::Caller;
-use crate::servers::node::RunningNode;
+use crate::caller::Caller;
+use crate::node::RunningNode;
 
 /// Maximum number of fields that a message names.
 const NAMED_MAX: usize = 8;

@@ -8,8 +8,8 @@ use starling_raft::test_speedup::speedup;
 use starling_serving::request_schema::recent_fields::RECENT_FIELDS_WINDOW;
 use tonic::Status;
 
-use crate::servers::admin::other_nodes::{OtherNode, query_all};
-use crate::servers::node::RunningNode;
+use crate::node::RunningNode;
+use crate::other_nodes::{OtherNode, query_all};
 
 /// The time that the counts cover, for messages.
 pub(crate) const WINDOW_TEXT: &str = "the last minute";

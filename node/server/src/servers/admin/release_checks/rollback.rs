@@ -19,7 +19,7 @@ use starling_serving::routing::routing_table::VersionId;
 
 use super::new_inputs::CallerChanges;
 use super::{recent_fields, signature_compatibility};
-use crate::servers::node::RunningNode;
+use crate::node::RunningNode;
 
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for fetching the counts of recent requests. Each node gets half of this time to respond.

@@ -20,7 +20,7 @@ use tonic::Status;
 use super::new_inputs::{CallerChanges, listed};
 use super::recent_fields::{self, WINDOW_TEXT};
 use super::{consumers, cutover};
-use crate::servers::node::RunningNode;
+use crate::node::RunningNode;
 
 const INCOMPATIBILITY_ADVICE: &str =
     "give all requests to one of them, or set the weights with --force if callers are prepared for both";

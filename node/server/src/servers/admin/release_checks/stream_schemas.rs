@@ -23,8 +23,8 @@ use starling_tensors::{bytes_elements, element_count};
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use crate::servers::Node;
-use crate::servers::admin::other_nodes;
+use crate::node::Node;
+use crate::other_nodes;
 
 /// Longest time for the checks of all streams.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);

@@ -23,10 +23,9 @@ use tonic::Status;
 
 use super::rollback::{compare_with_callers, live_nodes, reports_on};
 use super::signature_compatibility::joined;
-use crate::servers::Node;
-use crate::servers::admin::Caller;
-use crate::servers::admin::writes::{AdminWrite, answer, check_access, submit};
-use crate::servers::node::RunningNode;
+use crate::caller::{Caller, check_access};
+use crate::node::{Node, RunningNode};
+use crate::proposals::{AdminWrite, answer, submit};
 
 /// How long to wait for the other nodes after the first has loaded a version, so that it does not get all requests.
 pub(crate) const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -99,7 +98,7 @@ async fn submit_when_loaded(
         let change = if write.allows_unavailable { None } else { change_by(&state, &write.command) };
         // Without a change there is nothing to wait for. An invalid command is submitted too, to get its rejection.
         let Some((model, change)) = change else {
-            return submit(node, caller, write).await;
+            return Ok(submit(node, caller, write).await?);
         };
 
         caller.models.check(model.name.as_str())?;
@@ -134,7 +133,7 @@ async fn submit_when_loaded(
 
         // There is no reason to wait if all versions are loaded, or if the current route cannot serve requests either.
         if verdicts.is_empty() || has_nothing_to_protect {
-            return submit(node, caller, write).await;
+            return Ok(submit(node, caller, write).await?);
         }
 
         // A version that failed to load before this call may load now, so each version gets one new attempt.
@@ -252,7 +251,7 @@ async fn in_place(
     };
     let restored = match submit(&node, &caller, AdminWrite::new("", Command::Route(restore))?).await {
         Ok(_) => "the earlier traffic split is restored".to_owned(),
-        Err(status) => format!("the earlier traffic split was not restored: {}", status.message()),
+        Err(error) => format!("the earlier traffic split was not restored: {error}"),
     };
     let reason = match verdict {
         Availability::Lost(reason) => reason,

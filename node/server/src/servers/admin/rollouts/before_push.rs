@@ -14,8 +14,9 @@ use starling_proto::admin::DryRunRolloutRequest;
 use starling_serving::request_schema::{RequestSchema, inherited_contract};
 use tonic::Status;
 
-use super::{Caller, check_name_is_free, check_new_versions, commands, invalid, lists, plan_checks};
-use crate::servers::Node;
+use super::{check_new_versions, commands, invalid, lists, plan_checks};
+use crate::caller::{Caller, check_name_is_free};
+use crate::node::Node;
 use crate::servers::admin::release_checks::new_inputs::{self, CallerChanges};
 use crate::servers::admin::release_checks::signature_compatibility::advice_on_outputs;
 use crate::servers::admin::versions::audited;

@@ -12,10 +12,11 @@ use starling_domain::{
 use starling_proto::admin::{RolloutSpec as SpecWire, SetRolloutArmsRequest, StartRolloutRequest};
 use tonic::Status;
 
-use super::super::writes::AdminWrite;
-use super::super::{Caller, invalid, lists};
-use super::{check_name_is_free, find, plan_checks};
-use crate::servers::Node;
+use super::super::{invalid, lists};
+use super::plan_checks;
+use crate::caller::{Caller, check_name_is_free, find_rollout};
+use crate::node::Node;
+use crate::proposals::AdminWrite;
 use crate::servers::admin::release_checks::new_inputs;
 use crate::servers::errors::propose_status;
 
@@ -112,7 +113,7 @@ pub(super) async fn set_arms(
     request: SetRolloutArmsRequest,
 ) -> Result<AdminWrite, Status> {
     let applied = lists::state(node.running()?, false, caller.timeout).await?;
-    let rollout = find(&applied.state, &request.name, &caller.models)?;
+    let rollout = find_rollout(&applied.state, &request.name, &caller.models)?;
     let model = applied.state.models.get(rollout.spec.model.as_str());
     let read = arms_from_wire("arms", &request.arms).map_err(Status::invalid_argument)?;
     let mut arms = Vec::with_capacity(read.len());

@@ -12,11 +12,11 @@ use starling_rollouts::rollout::DryRunError;
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
-use super::{commands, to_wire, unknown};
-use crate::servers::Node;
+use super::{commands, to_wire};
+use crate::caller::unknown_rollout;
+use crate::node::{Node, RunningNode};
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
-use crate::servers::node::RunningNode;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -130,7 +130,7 @@ fn own_report(running: &RunningNode, name: &str) -> Result<Rollout, Status> {
     if !running.consensus.status().is_leader {
         return Err(Status::unavailable("this node is not the leader; send the request to the leader"));
     }
-    let report = running.rollouts.report(name).ok_or_else(|| unknown(name))?;
+    let report = running.rollouts.report(name).ok_or_else(|| unknown_rollout(name))?;
     Ok(to_wire::report(&running.consensus.applied().state, &report))
 }
 

@@ -8,10 +8,10 @@ use starling_proto::admin::{GateHistoryRequest, GateHistoryResponse};
 use starling_rollouts::rollout::{GateRequirement, GateSeries};
 use tonic::Status;
 
-use super::find;
 use super::to_wire::VersionLabels;
-use crate::servers::Node;
-use crate::servers::admin::{Caller, lists};
+use crate::caller::{Caller, find_rollout};
+use crate::node::Node;
+use crate::servers::admin::lists;
 
 pub(super) async fn history(
     node: Arc<Node>,
@@ -20,7 +20,7 @@ pub(super) async fn history(
 ) -> Result<GateHistoryResponse, Status> {
     let running = node.running()?;
     let state = lists::state(running, request.stale, timeout).await?.state;
-    let rollout = find(&state, &request.name, &models)?;
+    let rollout = find_rollout(&state, &request.name, &models)?;
     let store = running.rollouts.gate_store();
     // Unless the caller accepts stale data, this node first copies the recorded values from the leader.
     let copied = if request.stale { Ok(()) } else { store.copy(rollout.started_at.get()).await };

@@ -11,13 +11,12 @@ use starling_raft::log::history::{HistoryPage, HistoryRecord};
 use tonic::Status;
 
 use super::to_wire::{VersionLabels, outcome_wire};
-use super::unknown;
-use crate::servers::Node;
+use crate::caller::{Caller, unknown_rollout};
+use crate::node::{Node, RunningNode};
 use crate::servers::admin::events::pages::{
     EventFilter, HISTORY_LOST, lost_text, lost_time_us, page, page_back,
 };
-use crate::servers::admin::{Caller, ResponseStream, lists, streams};
-use crate::servers::node::RunningNode;
+use crate::servers::admin::{ResponseStream, lists, streams};
 
 /// Number of events that are read at a time.
 const PAGE: usize = 256;
@@ -94,7 +93,11 @@ pub(super) fn stream(
 
         // A rollout that exists is not reported as unknown just because all its events are lost.
         let exists_with_lost_events = has_lost && known.is_some() && caller.models.have(&model);
-        if event_count == 0 && !exists_with_lost_events { Err(unknown(&request.name)) } else { Ok(()) }
+        if event_count == 0 && !exists_with_lost_events {
+            Err(unknown_rollout(&request.name).into())
+        } else {
+            Ok(())
+        }
     })
 }
 

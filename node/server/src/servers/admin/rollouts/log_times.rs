@@ -8,11 +8,10 @@ use starling_domain::{LogTime, Rollout};
 use starling_proto::admin::DropRolloutLearningRequest;
 use tonic::Status;
 
-use super::super::{Caller, lists};
-use super::find;
-use crate::servers::Node;
+use super::super::lists;
+use crate::caller::{Caller, find_rollout};
+use crate::node::{Node, RunningNode};
 use crate::servers::admin::events::pages::{EventFilter, page};
-use crate::servers::node::RunningNode;
 
 /// A moment on both clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +61,7 @@ pub(super) async fn for_window(
     }
     let running = node.running()?;
     let applied = lists::state(running, false, caller.timeout).await?;
-    let rollout = find(&applied.state, &request.name, &caller.models)?;
+    let rollout = find_rollout(&applied.state, &request.name, &caller.models)?;
     let start =
         Moment { wall_us: rollout.started_wall.as_unix_micros(), log_us: rollout.started.as_micros() };
     let search = |wall_us| Search::new(start, rollout.started_at.get(), applied.index.get(), wall_us);

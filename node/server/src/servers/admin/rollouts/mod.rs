@@ -17,21 +17,21 @@ use std::sync::Arc;
 pub use from_leader::PeerRolloutService;
 use starling_domain::rollouts::RolloutCommand;
 use starling_domain::rollouts::commands::UserAction;
-use starling_domain::{Command, LogIndex, Rejection, State};
+use starling_domain::{Command, LogIndex, State};
 use starling_proto::admin::rollouts_server::Rollouts;
 use starling_proto::admin::*;
-use tonic::{Result, Status};
+use tonic::Result;
 
 use self::log_times::Window;
 use super::release_checks::signature_compatibility::{joined, with_rollout_warning};
 use super::release_checks::{consumers, stream_schemas};
-use super::writes::{self, AdminWrite};
-use super::{AdminService, Caller, ResponseStream, invalid, lists, team_conflicts};
-use crate::servers::Node;
-use crate::servers::auth::auth_context::ModelPatterns;
+use super::writes;
+use super::{AdminService, ResponseStream, invalid, lists, team_conflicts};
+use crate::caller::{Caller, find_rollout};
+use crate::node::{Node, RunningNode};
+use crate::proposals::AdminWrite;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
-use crate::servers::node::RunningNode;
 
 impl AdminService {
     /// Proposes a user's command, optionally with the revision of the rollout that the user saw.
@@ -248,38 +248,11 @@ fn check_new_versions(
     ))
 }
 
-pub(super) fn unknown(name: &str) -> Status {
-    match name.parse() {
-        Ok(name) => propose_status(&Rejection::UnknownRollout(name).into()),
-        Err(error) => invalid(error),
-    }
-}
-
-/// Finds a rollout. One of a model outside `models` is reported as unknown, without naming that model.
-pub(super) fn find<'a>(
-    state: &'a State,
-    name: &str,
-    models: &ModelPatterns,
-) -> Result<&'a Arc<starling_domain::Rollout>> {
-    let rollout = state.rollouts.get(name).filter(|rollout| models.have(rollout.spec.model.as_str()));
-    rollout.ok_or_else(|| unknown(name))
-}
-
-/// Refuses to start a rollout under the name of one whose model is outside `models`, because it would replace that one.
-pub(super) fn check_name_is_free(state: &State, name: &str, models: &ModelPatterns) -> Result<()> {
-    if state.rollouts.get(name).is_some() && find(state, name, models).is_err() {
-        return Err(Status::already_exists(format!(
-            "the name '{name}' is taken by a rollout of a model that you may not access; choose another name"
-        )));
-    }
-    Ok(())
-}
-
 async fn get(node: Arc<Node>, request: GetRolloutRequest, caller: Caller) -> Result<Rollout> {
     let running = node.running()?;
     let Caller { timeout, models, .. } = caller;
     let applied = lists::state(running, request.stale, timeout).await?;
-    let rollout = find(&applied.state, &request.name, &models)?;
+    let rollout = find_rollout(&applied.state, &request.name, &models)?;
     if request.stale {
         return Ok(to_wire::rollout(&applied.state, rollout));
     }

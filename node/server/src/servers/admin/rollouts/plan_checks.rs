@@ -14,13 +14,14 @@ use starling_resources::tokens::Role;
 use tonic::Status;
 
 use super::soundness::validate_plan;
-use crate::servers::Node;
-use crate::servers::admin::monitoring::factors;
+use crate::caller::Caller;
+use crate::node::Node;
 use crate::servers::admin::release_checks::signature_compatibility::{
     at, require_one_embedding, require_outputs, require_successor, split_versions,
 };
-use crate::servers::admin::{Caller, remotes, team_permissions};
+use crate::servers::admin::team_permissions;
 use crate::servers::errors::propose_status;
+use crate::stored_versions;
 
 pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>) -> Result<(), Status> {
     let at = |path: &str, status: &Status| at(&format!("rollout '{name}': {path}"), status);
@@ -112,8 +113,8 @@ pub(super) async fn check_services(
     };
     let mut with_effects = Vec::new();
     for version in [Some(&spec.from), spec.candidate()].into_iter().filter_map(|it| model.versions.get(it?)) {
-        let files = factors::local_model(node, version).await?;
-        if remotes::has_side_effects(node, model.name.as_str(), &files) {
+        let files = stored_versions::local_model(node, version).await?;
+        if stored_versions::has_side_effects(node, model.name.as_str(), &files) {
             with_effects.push(&**version);
         }
     }

@@ -7,9 +7,10 @@ use std::time::Duration;
 use starling_proto::admin::{Rollout, WatchRolloutRequest};
 use tonic::Status;
 
-use super::{find, from_leader, to_wire, unknown};
-use crate::servers::Node;
-use crate::servers::admin::{Caller, ResponseStream, streams};
+use super::{from_leader, to_wire};
+use crate::caller::{Caller, find_rollout, unknown_rollout};
+use crate::node::Node;
+use crate::servers::admin::{ResponseStream, streams};
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -34,7 +35,7 @@ pub(super) fn stream(
             let state = running.consensus.applied().state;
             let known = state.rollouts.get(&request.name);
             if !models.are_all() {
-                find(&state, &request.name, &models)?;
+                find_rollout(&state, &request.name, &models)?;
             }
 
             let (visible, is_finished) = match (reported, known) {
@@ -45,7 +46,7 @@ pub(super) fn stream(
                 (Err(problem), Some(known)) => {
                     (Rollout { problem, ..to_wire::rollout(&state, known) }, known.is_over())
                 }
-                (Err(_), None) => return Err(unknown(&request.name)),
+                (Err(_), None) => return Err(unknown_rollout(&request.name).into()),
             };
             if sender.send(Ok(visible)).await.is_err() || is_finished {
                 return Ok(());

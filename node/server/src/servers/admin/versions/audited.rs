@@ -7,11 +7,11 @@ use starling_domain::{Command, ModelCommand};
 use starling_monitoring::inference_log::audited::AuditRule;
 use tonic::{Code, Status};
 
-use crate::servers::admin::Caller;
+use crate::caller::Caller;
+use crate::node::RunningNode;
+use crate::proposals::AdminWrite;
 use crate::servers::admin::release_checks::traffic_rule::current_state;
-use crate::servers::admin::writes::AdminWrite;
 use crate::servers::errors::propose_status;
-use crate::servers::node::RunningNode;
 
 /// A refused push waits this long at most for the number of audited versions.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);

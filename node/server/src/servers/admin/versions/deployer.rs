@@ -31,8 +31,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status};
 
 use super::{inspect, push, pushed_kind};
-use crate::servers::Node;
-use crate::servers::admin::{AdminService, Caller};
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::servers::admin::AdminService;
 use crate::servers::auth::auth_context::AuthContext;
 use crate::servers::auth::code_permission::CodeForbidden;
 

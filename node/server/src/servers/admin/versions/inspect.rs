@@ -21,8 +21,9 @@ use starling_proto::admin::{InspectClassesResponse, InspectVersionResponse, Push
 use tonic::{Code, Status};
 
 use super::push;
-use crate::servers::Node;
-use crate::servers::admin::{Caller, lists};
+use crate::caller::Caller;
+use crate::node::Node;
+use crate::servers::admin::lists;
 use crate::servers::errors::artifact_status;
 
 const CACHED_ARTIFACTS_MAX: usize = 4_096;

@@ -10,11 +10,11 @@ use starling_proto::admin::{ModelCategoriesResponse, ModelSampleRequest, ModelSa
 use starling_resources::tokens::Role;
 use tonic::Status;
 
-use crate::servers::Node;
-use crate::servers::admin::other_nodes::{OtherNode, query_selected};
-use crate::servers::admin::{Caller, lists};
+use crate::caller::Caller;
+use crate::node::{Node, RunningNode};
+use crate::other_nodes::{OtherNode, query_selected};
+use crate::servers::admin::lists;
 use crate::servers::auth::auth_context::ModelPatterns;
-use crate::servers::node::RunningNode;
 
 pub(crate) async fn get(
     node: Arc<Node>,

@@ -14,7 +14,7 @@ use tokio::fs::File;
 use tokio_util::io::ReaderStream;
 use tonic::Status;
 
-use crate::servers::Node;
+use crate::node::Node;
 use crate::servers::admin::{ResponseStream, invalid, lists, streams};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::errors::{artifact_status, propose_status};

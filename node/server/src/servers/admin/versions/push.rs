@@ -34,11 +34,11 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::{audited, pushed_kind};
-use crate::servers::Node;
+use crate::caller::Caller;
+use crate::node::{Node, RunningNode};
 use crate::servers::admin::release_checks::signature_compatibility::live;
-use crate::servers::admin::{Caller, invalid, request_id};
+use crate::servers::admin::{invalid, request_id};
 use crate::servers::errors::{artifact_status, propose_status, read_status};
-use crate::servers::node::RunningNode;
 
 /// The checked first message of the stream.
 #[derive(Debug, PartialEq, Eq)]

@@ -19,7 +19,8 @@ use starling_proto::admin::{ModelSampleRequest, ModelSampleResponse};
 use super::error::RestError;
 use super::json_response;
 use super::target::ModelPath;
-use crate::servers::{AdminService, AuthContext, Node};
+use crate::node::Node;
+use crate::servers::{AdminService, AuthContext};
 
 /// Timeout for fetching the sample from another node.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);

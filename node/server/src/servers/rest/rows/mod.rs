@@ -39,7 +39,7 @@ use super::infer::{finish, read_body, run_inference};
 use super::response_format::ResponseFormat as _;
 use super::texts::RestCaller;
 use super::{models, wrong_method};
-use crate::servers::Node;
+use crate::node::Node;
 use crate::servers::entry::Caller;
 use crate::servers::transport::starling_headers;
 

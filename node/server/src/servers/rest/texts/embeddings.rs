@@ -24,7 +24,7 @@ use starling_tensors::python_json::without_value;
 
 use super::texts_json::Texts;
 use super::{RestCaller, add_texts, describe, metadata, refuse_unsupported};
-use crate::servers::Node;
+use crate::node::Node;
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::rest::error::RestError;
 use crate::servers::rest::infer::request_limit;

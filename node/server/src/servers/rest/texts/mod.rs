@@ -23,11 +23,12 @@ use self::texts_json::without_lone_surrogates;
 use super::error::RestError;
 use super::infer::{read_body, record_unread_body, run_inference};
 use super::target::ModelPath;
+use crate::node::Node;
+use crate::servers::Peer;
 use crate::servers::auth::auth_context::{AuthContext, ModelPatterns};
 use crate::servers::entry::{Caller, RequestId};
 use crate::servers::rest::response_format::ResponseFormat;
 use crate::servers::transport::limits::BodyLimit;
-use crate::servers::{Node, Peer};
 
 pub(super) type RestCaller = (Extension<AuthContext>, Extension<Peer>, Extension<RequestId>);
 /// Parses a body into an inference request and the format `F` of its response.

@@ -1,4 +1,4 @@
-//! The state that handlers share. Before the node has joined a cluster, most of it is missing.
+//! The state that handlers and operations share. Before the node has joined a cluster, most of it is missing.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,13 +24,10 @@ use tokio::sync::{Notify, RwLock, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::admin::ChangeCache;
-use super::auth::refusals::Refusals;
-use super::auth::security::Security;
-use super::auth::sign_in_codes::SignInCodes;
-use super::removals::Removals;
-use super::transport::large_messages::LargeMessageThreads;
 use crate::config::Settings;
+use crate::servers::auth::refusals::Refusals;
+use crate::servers::auth::sign_in_codes::SignInCodes;
+use crate::servers::{ChangeCache, LargeMessageThreads, Removals, Security};
 use crate::telemetry::{Metrics, Tracer};
 
 /// Time for which connections continue after their responses have begun to ask for a close.
@@ -47,26 +44,26 @@ pub struct Node {
     pub onnx: EngineContext,
     pub security: Security,
     /// Logs refused callers, and slows down those that may be guessing tokens.
-    pub(super) refusals: Refusals,
+    pub(crate) refusals: Refusals,
     /// Changes that came shortly before problems, cached for the next overview.
-    pub(super) change_cache: ChangeCache,
+    pub(crate) change_cache: ChangeCache,
     /// Codes with which `starling ui` signs in browsers.
     pub sign_in_codes: SignInCodes,
     /// The runtime for everything except predictions.
     pub control: Handle,
     /// The threads on which large messages are read and written.
-    pub(super) large_messages: LargeMessageThreads,
+    pub(crate) large_messages: LargeMessageThreads,
     /// Begins the spans of requests; `None` if no traces are exported.
     pub tracer: Option<Tracer>,
     /// Cancelled once this node accepts no new work. Endless streams end then.
     pub stopping: CancellationToken,
     /// Cancelled if this node has stopped serving for a removal that has not happened. It must start again.
     pub was_not_removed: CancellationToken,
-    pub(super) removals: Removals,
+    pub(crate) removals: Removals,
     /// The address at which this node's worker processes call it, and the file with the secret that they present.
     pub own_address: OnceLock<(String, Option<PathBuf>)>,
     /// Asks the client connections that are open at that moment to close after their requests.
-    pub(super) close_connections: Notify,
+    pub(crate) close_connections: Notify,
     leaving: AtomicBool,
     draining: AtomicBool,
     running: OnceLock<RunningNode>,
@@ -105,7 +102,7 @@ impl RunningNode {
     /// Whether a new node is still within the time in which it should become a voter. Tools that replace
     /// machines one by one continue once the new node is ready. By then it must have the vote of the old one,
     /// or the next replacement loses the quorum.
-    pub(super) fn awaits_vote(&self) -> bool {
+    pub(crate) fn awaits_vote(&self) -> bool {
         self.joined_at.elapsed() < VOTE_WAIT_MAX
             && is_awaited_as_voter(
                 self.consensus.node_id(),
@@ -116,7 +113,7 @@ impl RunningNode {
 
     /// Returns another member that is running a release too old for this one. A starting node waits for that member,
     /// so that a rolling upgrade which skips a release stops at its first node.
-    pub(super) fn running_outdated_member(&self) -> Option<Arc<Member>> {
+    pub(crate) fn running_outdated_member(&self) -> Option<Arc<Member>> {
         // Without a quorum, members cannot record that they were upgraded.
         if !self.inference.has_caught_up() {
             return None;
@@ -214,7 +211,7 @@ impl Node {
     }
 
     /// Closes the client connections as a stop does, but leaves the ports open.
-    pub(super) async fn drain_connections(&self) {
+    pub(crate) async fn drain_connections(&self) {
         self.draining.store(true, Ordering::Relaxed);
         tokio::time::sleep(LAME_DUCK).await;
         self.close_connections.notify_waiters();
@@ -222,7 +219,7 @@ impl Node {
     }
 
     /// Whether responses ask HTTP/1 clients to close their connection.
-    pub(super) fn is_draining(&self) -> bool {
+    pub(crate) fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed) || self.stopping.is_cancelled()
     }
 
