@@ -8,6 +8,8 @@ mod error;
 pub mod node;
 mod other_nodes;
 mod proposals;
+pub mod quality;
+mod releases;
 pub mod servers;
 mod stored_versions;
 pub mod telemetry;

@@ -2,6 +2,7 @@
 
 use starling_domain::{Accepted, Command, RequestId};
 use starling_proto::admin::WriteResponse;
+use uuid::Uuid;
 
 use crate::caller::{Caller, check_access};
 use crate::error::OperationError;
@@ -16,6 +17,14 @@ pub(crate) struct AdminWrite {
     pub(crate) allows_unavailable: bool,
     /// Whether traffic may return to a version that needs inputs which recent requests did not send.
     pub(crate) ignores_callers: bool,
+}
+
+impl From<Command> for AdminWrite {
+    /// A write with a new request id, which no client can repeat.
+    fn from(command: Command) -> Self {
+        let request_id = RequestId::new(Uuid::now_v7());
+        Self { request_id, command, allows_unavailable: false, ignores_callers: false }
+    }
 }
 
 /// Proposes a command, and waits for the decision.

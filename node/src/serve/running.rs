@@ -325,7 +325,7 @@ async fn join(
     match (resources, rollouts, feedback, inference_log) {
         (Ok(resources), Ok(rollouts), Ok(feedback), Ok(inference_log)) => {
             let running = node.set_running(cluster, inference, resources, rollouts, feedback, inference_log);
-            starling_server::servers::start_quality_monitor(node, running);
+            starling_server::quality::monitor::start_quality_monitor(node, running);
             Ok(())
         }
         (Err(error), ..) | (_, Err(error), ..) | (.., Err(error), _) | (.., Err(error)) => {

@@ -13,9 +13,10 @@ use starling_proto::admin::QueryRequest;
 use tempfile::TempDir;
 use tokio::fs::File;
 
-use super::admin::{EventFilter, label_access, lost_text, page};
+use super::admin::{EventFilter, lost_text, page};
 use super::auth::auth_context::ModelPatterns;
 use crate::node::{Node, RunningNode};
+use crate::quality::label_access;
 
 /// Time limit of a query if the caller sets none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_mins(1);
@@ -60,7 +61,7 @@ pub(super) async fn query(
             events = Some(path);
         }
 
-        let labels = Box::pin(label_access(node, running, models, &sql)).await;
+        let labels = Box::pin(label_access(node, running, |name| models.have(name), &sql)).await;
 
         // Errors may quote logged data (`may_quote`), because they go to the sender of the query.
         let log_query =

@@ -1,9 +1,9 @@
 //! The ports for gRPC, REST and metrics, with the checks that every request passes first.
 
-mod admin;
+pub(crate) mod admin;
 pub mod auth;
 mod entry;
-mod errors;
+pub(crate) mod errors;
 mod feedback;
 mod grpc;
 mod grpc_calls;
@@ -21,7 +21,7 @@ mod wrong_input;
 use std::sync::Arc;
 
 pub(crate) use admin::ChangeCache;
-pub use admin::{AdminService, Deployer, PeerAdminService, PeerRolloutService, start_quality_monitor};
+pub use admin::{AdminService, Deployer, PeerAdminService, PeerRolloutService};
 pub(crate) use entry::PortEntry;
 use entry::PortProtocol;
 pub use grpc::try_out;

@@ -12,11 +12,13 @@ use starling_raft::consensus::AppliedState;
 use tonic::Status;
 
 use super::invalid;
-use super::release_checks::signature_compatibility;
-use super::writes::propose;
 use crate::caller::Caller;
 use crate::node::Node;
 use crate::proposals::AdminWrite;
+use crate::releases::checks::signature_compatibility;
+use crate::releases::checks::traffic_rule::propose;
+use crate::releases::push::lack_of_memory;
+use crate::servers::rest::rows::preview;
 
 pub(super) fn set_fence(request: &SetFenceRequest) -> Result<AdminWrite, Status> {
     let model = request.model.parse().map_err(invalid)?;
@@ -45,7 +47,8 @@ pub(super) async fn write_route(
     force: bool,
 ) -> Result<WriteResponse, Status> {
     let notice =
-        signature_compatibility::check(node.running()?, &write.command, force, caller.timeout).await?;
+        signature_compatibility::check(node.running()?, &write.command, force, caller.timeout, preview)
+            .await?;
     let reweighted_model = if let Command::Route(RouteCommand::Set { model, .. }) = &write.command {
         Some(model.clone())
     } else {
@@ -55,7 +58,7 @@ pub(super) async fn write_route(
     let running = node.running()?;
     let memory_warning = reweighted_model.and_then(|model| {
         let route = running.consensus.applied().state.routes.get(model.as_str())?.clone();
-        super::versions::push::lack_of_memory(running, model.as_str(), |ordinal| route.names(ordinal))
+        lack_of_memory(running, model.as_str(), |ordinal| route.names(ordinal))
     });
     let warning = (!accepted.notice.is_empty()).then_some(accepted.notice);
     let notice = signature_compatibility::joined(notice, warning);

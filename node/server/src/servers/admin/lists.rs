@@ -33,10 +33,10 @@ use tonic::Status;
 
 use super::invalid;
 use super::monitoring::overview::{per_second, reports_for};
-use super::release_checks::rollback;
 use crate::caller::Caller;
 use crate::node::{Node, RunningNode};
 use crate::other_nodes::{self, LEADER_TIMEOUT};
+use crate::releases::checks::rollback;
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::errors::{infer_status, propose_status, read_status};
 

@@ -16,11 +16,11 @@ use starling_serving::lookups::StoredValue;
 use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
-use super::release_checks::recent_fields::{self, WINDOW_TEXT};
 use super::resources::{find_visible, key};
 use super::{invalid, lists, upstream};
 use crate::caller::Caller;
 use crate::node::RunningNode;
+use crate::releases::checks::recent_fields::{self, WINDOW_TEXT};
 
 /// Maximum number of fields in a response. Values are truncated too, so a response fits gRPC's usual size limit.
 const FIELDS_MAX: usize = 1_000;

@@ -13,7 +13,6 @@ mod monitoring;
 mod open_page;
 mod other_nodes;
 mod progress;
-mod release_checks;
 mod remotes;
 mod removal;
 mod resource_permissions;
@@ -40,12 +39,9 @@ use uuid::Uuid;
 
 pub(super) use self::events::pages::{EventFilter, lost_text, page};
 pub(crate) use self::events::recent_changes::ChangeCache;
-pub(super) use self::monitoring::quality::label_access;
-pub use self::monitoring::quality::start_quality_monitor;
 use self::monitoring::{
-    decisions, drift, explain, factors, logs, overview, quality, query, request_errors, series, shadows,
+    decisions, drift, explain, factors, logs, overview, query, request_errors, series, shadows,
 };
-use self::release_checks::new_inputs;
 use self::streams::ResponseStream;
 pub use self::versions::deployer::Deployer;
 use self::versions::{audited, inspect, model_sample, pull, push};
@@ -58,6 +54,9 @@ use super::transport::starling_headers;
 use crate::caller::Caller;
 use crate::node::Node;
 use crate::proposals::AdminWrite;
+use crate::quality;
+use crate::releases::checks::downstream::downstream_names;
+use crate::releases::checks::{new_inputs, traffic_rule};
 
 /// Extra time for a deep `ClusterVerify`, which reads all files at a throttled rate.
 const DEEP_CHECK_MAX: Duration = Duration::from_secs(60 * 60);
@@ -131,7 +130,7 @@ fn request_id(text: &str) -> Result<RequestId> {
 }
 
 /// Error for a text that is not a valid name, number or id.
-fn invalid(error: impl std::fmt::Display) -> Status {
+pub(crate) fn invalid(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
@@ -255,7 +254,7 @@ impl AdminService {
             if !force {
                 audited::check_deletion(node.running()?, &caller, &write).await?;
             }
-            writes::propose(&node, &caller, write).await
+            traffic_rule::propose(&node, &caller, write).await
         })
         .await
     }
@@ -368,7 +367,7 @@ impl AdminService {
         let schema =
             running.inference.request_schema(model, version).map_err(|error| infer_status(&error))?;
         let state = running.consensus.applied().state;
-        let downstream = upstream::downstream_names(&starling_control::upstream::uses_of(&state, model));
+        let downstream = downstream_names(&starling_control::upstream::uses_of(&state, model));
         let scope = super::auth::scope::Scope { state: &state, models: &caller.models };
         Ok(RequestSchemaResponse {
             downstream_models: upstream::visible_names(scope, downstream),

@@ -15,10 +15,11 @@ use starling_proto::peer::{
 use tonic::{Request, Response, Status};
 
 use super::ResponseStream;
-use super::monitoring::{decisions, logs, quality, request_errors, shadows};
-use super::release_checks::{recent_fields, stream_schemas};
+use super::monitoring::{decisions, logs, request_errors, shadows};
 use super::versions::model_sample;
 use crate::node::Node;
+use crate::quality;
+use crate::releases::checks::{recent_fields, stream_schemas};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::grpc_calls::grpc_calls;
 use crate::servers::handover;

@@ -31,21 +31,21 @@ use tokio::sync::mpsc::Sender;
 use tonic::{Result, Status};
 
 use super::events::pages::{EventFilter, lost_text, lost_time_us, page, page_back};
-use super::monitoring::{overview, quality};
-use super::release_checks::signature_compatibility::joined;
+use super::monitoring::overview;
 use super::{
     AdminService, ResponseStream, automations, invalid, jobs, lists, lookups, progress, remotes,
     resource_permissions, streams, team_conflicts,
 };
 use crate::caller::Caller;
 use crate::node::{Node, RunningNode};
-use crate::other_nodes;
 use crate::proposals::{self, AdminWrite};
+use crate::releases::checks::signature_compatibility::joined;
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::auth::scope::{Access, ResourceView, Scope};
 use crate::servers::auth::security;
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
+use crate::{other_nodes, quality};
 
 const PAGE_LENGTH: usize = 500;
 const PAGE_BYTES: usize = 4 << 20;
@@ -212,7 +212,8 @@ impl AdminService {
 
             // A measurement reads the inference log, which viewers may not query. They get the leader's results.
             if security::check(role, Role::Deployer).is_ok() {
-                quality::measure_for_test(&node, &state, &condition, &models, &mut reports).await?;
+                quality::measure_for_test(&node, &state, &condition, |name| models.have(name), &mut reports)
+                    .await?;
             }
             let live = other_nodes::live(running);
             let readings =

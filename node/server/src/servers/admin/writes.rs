@@ -13,11 +13,10 @@ use starling_proto::admin::{
 use tonic::Status;
 
 use super::fences::write_route;
-use super::release_checks::traffic_rule::STRAGGLER_TIMEOUT;
-pub(super) use super::release_checks::traffic_rule::propose;
 use super::{AdminService, invalid, request_id};
 use crate::caller::Caller;
 use crate::proposals::AdminWrite;
+use crate::releases::checks::traffic_rule::{STRAGGLER_TIMEOUT, propose};
 
 impl AdminWrite {
     pub(super) fn new(id: &str, command: Command) -> Result<Self, Status> {

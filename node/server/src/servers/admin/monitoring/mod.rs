@@ -8,7 +8,6 @@ mod logged_rows;
 pub(crate) mod logs;
 pub(crate) mod overview;
 pub(crate) mod predictions;
-pub(crate) mod quality;
 pub(crate) mod query;
 mod rates;
 pub(crate) mod request_errors;

@@ -22,11 +22,11 @@ use tonic::Status;
 use crate::caller::Caller;
 use crate::node::{Node, RunningNode, outdated_members};
 use crate::other_nodes::{LEADER_TIMEOUT, live};
+use crate::releases::checks::rollback;
 use crate::servers::admin::cluster::missing_voters;
 use crate::servers::admin::events::pages::from_cluster;
 use crate::servers::admin::events::recent_changes;
 use crate::servers::admin::lists;
-use crate::servers::admin::release_checks::rollback;
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::auth::scope::Scope;
 

@@ -14,11 +14,11 @@ use starling_proto::admin::DryRunRolloutRequest;
 use starling_serving::request_schema::{RequestSchema, inherited_contract};
 use tonic::Status;
 
-use super::{check_new_versions, commands, invalid, lists, plan_checks};
+use super::{check_new_versions, commands, invalid, lists};
 use crate::caller::{Caller, check_name_is_free};
 use crate::node::Node;
-use crate::servers::admin::release_checks::new_inputs::{self, CallerChanges};
-use crate::servers::admin::release_checks::signature_compatibility::advice_on_outputs;
+use crate::releases::checks::new_inputs::{self, CallerChanges};
+use crate::releases::checks::signature_compatibility::advice_on_outputs;
 use crate::servers::admin::versions::audited;
 use crate::servers::errors::propose_status;
 
@@ -51,7 +51,7 @@ pub(super) async fn check(
     check_name_is_free(&state, &request.name, &caller.models)?;
     let (name, spec) = commands::resolve_plan(&state, &request.name, Some(&wire_spec), request.again)?;
     if commands::known_run(&state, &name, request.again).is_none() {
-        plan_checks::check_addresses(node, caller, &state, &name, &spec).await?;
+        commands::check_addresses(node, caller, &state, &name, &spec).await?;
     }
     let start = Command::Rollout(RolloutCommand::Start { name, spec: Box::new(spec), again: request.again });
     let checked = new_inputs::check_rollout(running, &state, &start, caller.timeout).await;

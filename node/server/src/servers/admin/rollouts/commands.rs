@@ -4,20 +4,23 @@
 use std::sync::Arc;
 
 use starling_api::rollout_wire::{arms_from_wire, gate_to_wire, spec_from_wire, with_stored_gates};
+use starling_connectors::contacts::Contact;
+use starling_connectors::contacts::outbox::CONTACT;
+use starling_control::teams::Team;
 use starling_domain::rollouts::spec::Arm;
 use starling_domain::rollouts::{RolloutCommand, RolloutSpec};
 use starling_domain::{
     Command, ModelName, PartsPerMillion, Rejection, Rollout, RolloutName, State, VersionRef,
 };
 use starling_proto::admin::{RolloutSpec as SpecWire, SetRolloutArmsRequest, StartRolloutRequest};
+use starling_resources::tokens::Role;
 use tonic::Status;
 
-use super::super::{invalid, lists};
-use super::plan_checks;
+use super::super::{invalid, lists, team_permissions};
 use crate::caller::{Caller, check_name_is_free, find_rollout};
 use crate::node::Node;
 use crate::proposals::AdminWrite;
-use crate::servers::admin::release_checks::new_inputs;
+use crate::releases::checks::{new_inputs, plan_checks};
 use crate::servers::errors::propose_status;
 
 pub(super) async fn start(
@@ -33,12 +36,44 @@ pub(super) async fn start(
     check_name_is_free(&applied.state, &name, &caller.models)?;
     let (name, spec) = resolve_plan(&applied.state, &name, spec.as_ref(), again)?;
     if known_run(&applied.state, &name, again).is_none() {
-        plan_checks::check_addresses(node, caller, &applied.state, &name, &spec).await?;
+        check_addresses(node, caller, &applied.state, &name, &spec).await?;
         plan_checks::check_services(node, &applied.state, &name, &spec).await?;
     }
     let command = Command::Rollout(RolloutCommand::Start { name, spec: Box::new(spec), again });
     new_inputs::check_rollout(node.running()?, &applied.state, &command, caller.timeout).await?;
     AdminWrite::new(&request_id, command)
+}
+
+/// With `declared_addresses_only`, only an admin can make the nodes call a new address. The members of a team never
+/// can, and also need a name that their team owns. No caller may use a team's name for a model outside that team.
+pub(super) async fn check_addresses(
+    node: &Node,
+    caller: &Caller,
+    state: &State,
+    name: &RolloutName,
+    spec: &RolloutSpec<VersionRef>,
+) -> Result<(), Status> {
+    if let Some(teams) = caller.models.teams() {
+        let checked =
+            team_permissions::check_rollout(teams, name.as_str(), spec.model.as_str(), &spec.webhooks);
+        return checked.map_err(|error| Status::permission_denied(format!("rollout '{name}': {error}")));
+    }
+    Team::check_model_of(name.as_str(), spec.model.as_str(), state)
+        .map_err(|error| Status::invalid_argument(format!("rollout '{name}': {error}")))?;
+    if !node.settings.declared_addresses_only || caller.role >= Role::Admin {
+        return Ok(());
+    }
+    let state = state.clone();
+    let receivers = spec.webhooks.clone();
+    let undeclared =
+        move || receivers.iter().position(|to| !to.starts_with(CONTACT) && !Contact::any_has_url(&state, to));
+    let first_undeclared = node.control.spawn_blocking(undeclared).await;
+    match first_undeclared.map_err(|error| Status::internal(error.to_string()))? {
+        None => Ok(()),
+        Some(index) => Err(Status::permission_denied(format!(
+            "rollout '{name}': spec.notify[{index}]: no contact has this webhook, and the node has `declared_addresses_only`; name one from `starling get contacts`, or ask an admin to declare it"
+        ))),
+    }
 }
 
 /// Returns the plan with every version resolved.

@@ -7,8 +7,6 @@ mod from_leader;
 mod gate_history;
 mod history;
 mod log_times;
-mod plan_checks;
-mod soundness;
 mod to_wire;
 mod watch;
 
@@ -23,15 +21,15 @@ use starling_proto::admin::*;
 use tonic::Result;
 
 use self::log_times::Window;
-use super::release_checks::signature_compatibility::{joined, with_rollout_warning};
-use super::release_checks::{consumers, stream_schemas};
-use super::writes;
 use super::{AdminService, ResponseStream, invalid, lists, team_conflicts};
 use crate::caller::{Caller, find_rollout};
 use crate::node::{Node, RunningNode};
 use crate::proposals::AdminWrite;
+use crate::releases::checks::signature_compatibility::{joined, with_rollout_warning};
+use crate::releases::checks::{consumers, stream_schemas, traffic_rule};
 use crate::servers::errors::propose_status;
 use crate::servers::grpc_calls::grpc_calls;
+use crate::servers::rest::rows::preview;
 
 impl AdminService {
     /// Proposes a user's command, optionally with the revision of the rollout that the user saw.
@@ -179,7 +177,7 @@ impl AdminService {
             let name = request.name.parse().map_err(invalid)?;
             let command = Command::Rollout(RolloutCommand::DropLearning { name, from, to });
             let write = AdminWrite::new(&request.request_id, command)?;
-            let accepted = writes::propose(&node, &caller, write).await?;
+            let accepted = traffic_rule::propose(&node, &caller, write).await?;
             Ok(DropRolloutLearningResponse {
                 log_index: accepted.log_index,
                 changed: accepted.changed,
@@ -227,7 +225,7 @@ async fn propose_new_versions(node: &Arc<Node>, caller: &Caller, write: AdminWri
     let notice = stream_schemas::check(node, &write.command, caller.timeout).await?;
     let running = node.running()?;
     let notice = check_new_versions(notice, running, &running.consensus.applied().state, &write.command)?;
-    let accepted = writes::propose(node, caller, write).await?;
+    let accepted = traffic_rule::propose(node, caller, write).await?;
     if !notice.is_empty() {
         tracing::warn!(notice, "a rollout has a warning");
     }
@@ -243,7 +241,7 @@ fn check_new_versions(
     command: &Command,
 ) -> Result<String> {
     Ok(joined(
-        with_rollout_warning(notice, running, state, command),
+        with_rollout_warning(notice, running, state, command, preview),
         consumers::check_rollout(running, state, command)?,
     ))
 }

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 use crate::caller::Caller;
 use crate::node::RunningNode;
 use crate::proposals::AdminWrite;
-use crate::servers::admin::release_checks::traffic_rule::current_state;
+use crate::releases::checks::traffic_rule::current_state;
 use crate::servers::errors::propose_status;
 
 /// A refused push waits this long at most for the number of audited versions.

@@ -20,9 +20,11 @@ use starling_engine::outputs::output_classes;
 use starling_proto::admin::{InspectClassesResponse, InspectVersionResponse, PushVersionRequest};
 use tonic::{Code, Status};
 
-use super::push;
+use super::push::receive_artifact;
+use super::pushed_kind;
 use crate::caller::Caller;
 use crate::node::Node;
+use crate::releases::push;
 use crate::servers::admin::lists;
 use crate::servers::errors::artifact_status;
 
@@ -35,10 +37,11 @@ pub(crate) async fn inspect(
     caller: Caller,
     parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
 ) -> Result<InspectVersionResponse, Status> {
-    let (announced, mut upload) = push::receive_artifact(&node, &caller, parts).await?;
+    let (announced, mut upload) = receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
+    let check_kind = pushed_kind::checker(announced.settings, caller.code);
     let Inspection { signature, classes, json_outputs, stated_order, input_forms, is_remote, .. } =
-        push::inspect_upload(&node, &caller, &announced, file.clone()).await?;
+        push::inspect_upload(&node, &announced, file.clone(), check_kind).await?;
     let files = read_files(file).await?;
 
     let state = lists::state(node.running()?, false, caller.timeout).await?.state;
@@ -92,7 +95,7 @@ pub(crate) async fn inspect_classes(
     caller: Caller,
     parts: impl Stream<Item = Result<PushVersionRequest, Status>> + Unpin,
 ) -> Result<InspectClassesResponse, Status> {
-    let (announced, mut upload) = push::receive_artifact(&node, &caller, parts).await?;
+    let (announced, mut upload) = receive_artifact(&node, &caller, parts).await?;
     let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
     let own = own_classes(&node, &caller, announced.model.as_str(), file, announced.settings, None).await?;
     let state = lists::state(node.running()?, false, caller.timeout).await?.state;
@@ -120,7 +123,8 @@ pub(super) async fn own_classes(
         options.map(|options| options.write_to(folder)).transpose().map_err(internal)?;
         remove_option(folder, OptionKey::OutputMap).map_err(internal)
     };
-    Ok(push::inspect(node, caller, model, file, settings, prepare).await?.classes)
+    let check_kind = pushed_kind::checker(settings, caller.code);
+    Ok(push::inspect(node, model, file, settings, check_kind, prepare).await?.classes)
 }
 
 /// Returns a version's output classes with their *picks*: the columns that its outputs select, as in
@@ -136,7 +140,10 @@ pub(super) async fn picks_of(
         return Ok(known.to_vec());
     }
     let file = local_file(node, caller, version).await?;
-    Ok(push::inspect(node, caller, model.name.as_str(), file, version.settings, |_| Ok(())).await?.classes)
+    let check_kind = pushed_kind::checker(version.settings, caller.code);
+    Ok(push::inspect(node, model.name.as_str(), file, version.settings, check_kind, |_| Ok(()))
+        .await?
+        .classes)
 }
 
 /// The names of the features in a model's own file. A model that cannot be read without its example rows has none.
@@ -148,7 +155,8 @@ pub(super) async fn own_names(
     settings: VersionSettings,
 ) -> Result<Vec<String>, Status> {
     let prepare = |folder: &Path| remove_samples_and_columns(folder).map_err(internal);
-    match push::inspect(node, caller, model, file, settings, prepare).await {
+    let check_kind = pushed_kind::checker(settings, caller.code);
+    match push::inspect(node, model, file, settings, check_kind, prepare).await {
         Ok(inspection) => Ok(feature_names(&inspection.signature)),
         Err(status) if status.code() == Code::InvalidArgument => Ok(Vec::new()),
         Err(status) => Err(status),

@@ -37,6 +37,14 @@ pub(super) fn check(
     Ok(())
 }
 
+/// Returns [`check`] for one upload, whose kind is known only once it is unpacked.
+pub(super) fn checker(
+    settings: VersionSettings,
+    code_permission: CodePermission,
+) -> impl Fn(&ModelKind) -> Result<(), Status> + Send + 'static {
+    move |kind: &ModelKind| check(kind, &settings, code_permission)
+}
+
 /// A remote version forwards its requests to an external service, so settings for running a model do not apply.
 fn refuse_local_settings(settings: &VersionSettings) -> Result<(), Status> {
     let local_only_settings = [

@@ -249,7 +249,7 @@ async fn in_place(
         weights: weights.map(|(ordinal, weight)| (VersionRef::Ordinal(*ordinal), *weight)).collect(),
         expected_epoch: Some(Epoch::new(accepted.log_index.get())),
     };
-    let restored = match submit(&node, &caller, AdminWrite::new("", Command::Route(restore))?).await {
+    let restored = match submit(&node, &caller, AdminWrite::from(Command::Route(restore))).await {
         Ok(_) => "the earlier traffic split is restored".to_owned(),
         Err(error) => format!("the earlier traffic split was not restored: {error}"),
     };
@@ -321,7 +321,7 @@ fn has_failed_again(initial_view: &ReadinessView, now: &ReadinessView, node: Nod
 }
 
 /// Reads the state linearizably. Without a quorum, returns the local state; the later proposal then reports the error.
-pub(in crate::servers::admin) async fn current_state(running: &RunningNode, caller: &Caller) -> Arc<State> {
+pub(crate) async fn current_state(running: &RunningNode, caller: &Caller) -> Arc<State> {
     if running.consensus.status().has_quorum
         && let Ok(applied) = running.consensus.linearize(caller.timeout / 2).await
     {
@@ -367,8 +367,8 @@ async fn unretire(
     ordinal: Ordinal,
 ) -> Result<Arc<State>, Status> {
     let recall = ModelCommand::Recall { model: model.clone(), version: VersionRef::Ordinal(ordinal) };
-    submit(node, caller, AdminWrite::new("", Command::Model(recall))?).await?;
-    let ready = AdminWrite::new("", Command::Model(ModelCommand::MarkReady { model, ordinal }))?;
+    submit(node, caller, AdminWrite::from(Command::Model(recall))).await?;
+    let ready = AdminWrite::from(Command::Model(ModelCommand::MarkReady { model, ordinal }));
     let index = submit(node, caller, ready).await?.log_index;
     let mut applied = node.running()?.consensus.watch_applied();
     let applied = applied.wait_for(|applied| applied.index >= index).await;

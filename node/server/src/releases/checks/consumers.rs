@@ -19,9 +19,9 @@ use starling_resources::{Kind, all_of};
 use starling_serving::request_schema::declared;
 use tonic::Status;
 
+use super::downstream;
 use super::stream_schemas::versions_to_check;
 use crate::node::RunningNode;
-use crate::servers::admin::upstream;
 
 #[derive(Debug, Default)]
 struct Consumers {
@@ -66,7 +66,7 @@ pub(crate) fn check_rollout(
     if !refusals.is_empty() {
         return Err(Status::invalid_argument(refusals.join("; ")));
     }
-    findings.warnings.extend(upstream::rollout_notice(state, model, command));
+    findings.warnings.extend(downstream::rollout_notice(state, model, command));
     Ok(findings.into_notice())
 }
 
@@ -84,7 +84,7 @@ pub(super) fn find(
     for new in others.iter().filter(|new| new.ordinal != old.ordinal) {
         let classes = running.inference.classes(model, new);
         findings.compare(Outputs::new(old, &old_classes), Outputs::new(new, &classes), &consumers);
-        findings.errors.extend(upstream::misfits(state, model, new));
+        findings.errors.extend(downstream::misfits(state, model, new));
     }
     findings
 }

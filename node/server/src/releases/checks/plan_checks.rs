@@ -1,29 +1,23 @@
 //! Checks a rollout's spec (its *plan*) before it is proposed, and names the path of the invalid field. Finds versions
 //! that do not exist, and plans that cannot succeed. The state machine makes the final decision.
 
-use starling_connectors::contacts::Contact;
-use starling_connectors::contacts::outbox::CONTACT;
 use starling_connectors::remotes::Remote;
-use starling_control::teams::Team;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::{GateTest, Strategy};
 use starling_domain::{Rejection, RolloutName, State, Version, VersionRef};
 use starling_monitoring::quality::Quality;
 use starling_monitoring::quality::gate_checks::check_side_effects;
-use starling_resources::tokens::Role;
 use tonic::Status;
 
-use super::soundness::validate_plan;
-use crate::caller::Caller;
-use crate::node::Node;
-use crate::servers::admin::release_checks::signature_compatibility::{
+use super::signature_compatibility::{
     at, require_one_embedding, require_outputs, require_successor, split_versions,
 };
-use crate::servers::admin::team_permissions;
+use super::soundness::validate_plan;
+use crate::node::Node;
 use crate::servers::errors::propose_status;
 use crate::stored_versions;
 
-pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>) -> Result<(), Status> {
+pub(crate) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>) -> Result<(), Status> {
     let at = |path: &str, status: &Status| at(&format!("rollout '{name}': {path}"), status);
     let refused = |path: &str, rejection: Rejection| at(path, &propose_status(&rejection.into()));
     let Some(model) = state.models.get(spec.model.as_str()) else {
@@ -78,7 +72,7 @@ pub(super) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
 }
 
 /// Checks that the quality gates of a new rollout can reach a verdict. Skipped when a manifest is applied again.
-pub(super) fn check_new(
+pub(crate) fn check_new(
     state: &State,
     name: &RolloutName,
     spec: &RolloutSpec<VersionRef>,
@@ -96,7 +90,7 @@ pub(super) fn check_new(
 
 /// Refuses a new plan whose quality gate cannot decide because a version calls a remote service with side effects.
 /// Fetches the files of the versions, because only those name the service.
-pub(super) async fn check_services(
+pub(crate) async fn check_services(
     node: &Node,
     state: &State,
     name: &RolloutName,
@@ -119,38 +113,6 @@ pub(super) async fn check_services(
         }
     }
     check_side_effects(&spec, &with_effects).map_err(|reason| never_decides(name, reason))
-}
-
-/// With `declared_addresses_only`, only an admin can make the nodes call a new address. The members of a team never
-/// can, and also need a name that their team owns. No caller may use a team's name for a model outside that team.
-pub(super) async fn check_addresses(
-    node: &Node,
-    caller: &Caller,
-    state: &State,
-    name: &RolloutName,
-    spec: &RolloutSpec<VersionRef>,
-) -> Result<(), Status> {
-    if let Some(teams) = caller.models.teams() {
-        let checked =
-            team_permissions::check_rollout(teams, name.as_str(), spec.model.as_str(), &spec.webhooks);
-        return checked.map_err(|error| Status::permission_denied(format!("rollout '{name}': {error}")));
-    }
-    Team::check_model_of(name.as_str(), spec.model.as_str(), state)
-        .map_err(|error| Status::invalid_argument(format!("rollout '{name}': {error}")))?;
-    if !node.settings.declared_addresses_only || caller.role >= Role::Admin {
-        return Ok(());
-    }
-    let state = state.clone();
-    let receivers = spec.webhooks.clone();
-    let undeclared =
-        move || receivers.iter().position(|to| !to.starts_with(CONTACT) && !Contact::any_has_url(&state, to));
-    let first_undeclared = node.control.spawn_blocking(undeclared).await;
-    match first_undeclared.map_err(|error| Status::internal(error.to_string()))? {
-        None => Ok(()),
-        Some(index) => Err(Status::permission_denied(format!(
-            "rollout '{name}': spec.notify[{index}]: no contact has this webhook, and the node has `declared_addresses_only`; name one from `starling get contacts`, or ask an admin to declare it"
-        ))),
-    }
 }
 
 fn never_decides(name: &RolloutName, reason: impl std::fmt::Display) -> Status {

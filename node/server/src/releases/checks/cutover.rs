@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde_json::Value;
-use starling_api::json_rows::{self, Dialect};
+use starling_api::json_rows::{self, Dialect, RowsRequest};
 use starling_connectors::remotes::Remote;
 use starling_domain::{Model, State, Version};
 use starling_engine::remote::contract::{Contract, OTHER_KEYS, ResponseShape, RowsLayout};
@@ -20,12 +20,14 @@ use starling_tensors::{bytes_elements, element_count};
 
 use super::new_inputs::listed;
 use crate::node::RunningNode;
-use crate::servers::rest::rows::preview;
 
 /// Maximum number of elements of all blank outputs. A contract has far fewer.
 const ELEMENTS_MAX: usize = 1 << 20;
 /// The blank value of a string output that holds JSON. In a comparison, it matches any list or object.
 const ANY_JSON: &str = r#"["*"]"#;
+
+/// Returns the JSON that the REST port would send for this request and response.
+pub(crate) type Preview = fn(RowsRequest, &Arc<RequestSchema>, &ModelInferResponse) -> Option<Value>;
 
 /// Describes what callers would notice if `candidate` replaced `live`. Returns `None` if they would notice nothing, or
 /// if `live` is neither a remote service nor a local version that has replaced one.
@@ -35,6 +37,7 @@ pub(super) fn warning(
     model: &Model,
     live: &Version,
     candidate: &Version,
+    preview: Preview,
 ) -> Option<String> {
     let schema = RequestSchema::from_state(state, model, None);
     if live.ordinal == candidate.ordinal || schema.is_remote(candidate) {
@@ -44,10 +47,10 @@ pub(super) fn warning(
     let mut warnings = Vec::new();
     match schema.contract(live.ordinal) {
         Some(contract) => {
-            let mut found = differences(state, model, contract, candidate);
+            let mut found = differences(state, model, contract, candidate, preview);
             if contract.is_inherited() {
                 // The live version has already replaced the service, so its own differences are not new to callers.
-                let known = differences(state, model, contract, live);
+                let known = differences(state, model, contract, live, preview);
                 found.retain(|difference| !known.contains(difference));
             }
 
@@ -78,7 +81,13 @@ pub(super) fn warning(
 
 /// Lists how the version differs from the contract, first in requests and then in responses. Each difference is a
 /// phrase that follows the version's name, such as "lacks `score`".
-fn differences(state: &State, model: &Model, contract: &Contract, version: &Version) -> Vec<String> {
+fn differences(
+    state: &State,
+    model: &Model,
+    contract: &Contract,
+    version: &Version,
+    preview: Preview,
+) -> Vec<String> {
     let schema = Arc::new(RequestSchema::from_state(state, model, Some(version.ordinal)));
     let mut found =
         schema.adapter(version.ordinal).map(|adapter| adapted_inputs(adapter, version)).unwrap_or_default();

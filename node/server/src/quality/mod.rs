@@ -1,31 +1,29 @@
-//! `Quality` measures a model's predictions against ground-truth labels, for users, alerts and rollout gates. This
+//! Measures a model's predictions against ground-truth labels, for users, alerts and rollout gates. This
 //! module finds a node that may read the labels. The measurement is in `starling_monitoring::quality::measure`.
+
+pub mod monitor;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
-use starling_domain::codec::freeze;
 use starling_domain::rollouts::newly_required;
 use starling_domain::{Model, ModelName, Rollout, State, Version};
 use starling_monitoring::alerts::AlertCondition;
 use starling_monitoring::inference_log::node_log::InferenceLogError;
 use starling_monitoring::inference_log::quality::{ComparisonRequest, LabelAccess, VersionToCompare};
-use starling_monitoring::inference_log::replay::{ReplayCounts, ReplayProblem, ReplayRequest};
 use starling_monitoring::quality::Quality;
 use starling_monitoring::quality::measure::{KnownVersion, Measurement, QualityError};
-use starling_monitoring::quality::monitor::{QualityMonitor, for_alerts};
+use starling_monitoring::quality::monitor::for_alerts;
 use starling_monitoring::quality::response::Confidence;
 use starling_proto::admin::{QualityRequest, QualityResponse};
 use starling_proto::peer::node_report::MeasuredQuality;
 use starling_proto::peer::{MeasureQualityRequest, NodeReport};
-use starling_rollouts::rollout::job_replay::sample_rows;
 use tonic::{Code, Status};
 
 use crate::node::{Node, RunningNode};
-use crate::servers::auth::auth_context::ModelPatterns;
+use crate::servers::admin::invalid;
 use crate::{other_nodes, stored_versions};
 
 /// Longest time for one measurement.
@@ -35,71 +33,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const REPLAY_ROWS_MAX: usize = starling_domain::rollouts::QUALITY_LABELS_MAX as usize;
 const NO_LABELS: &str = "No prediction has a label yet. Send labels with `cluster.feedback` in Python or with `starling feedback`, \
                          or name their table in the model's setting `quality.labels`.";
-
-/// Starts the tasks that measure for alerts and for gates while this node leads.
-pub fn start_quality_monitor(node: &Arc<Node>, running: &RunningNode) {
-    let monitor_node = Arc::clone(node);
-    let measure = move |model: String, window: Duration| {
-        let node = Arc::clone(&monitor_node);
-        async move { measure_window(&node, model, window).await }.boxed()
-    };
-    let monitor =
-        QualityMonitor::new(running.consensus.clone(), node.settings.record_interval, Box::new(measure));
-    running.resources.start_quality_monitor(Arc::new(monitor), running.inference.reports());
-    // The task belongs to the node, and must not keep it alive.
-    let weak_node = Arc::downgrade(node);
-    let compare = move |request| {
-        let node = weak_node.upgrade().ok_or_else(|| "this node is stopping".to_owned());
-        async move { measure_in_time(&*node?, request, Confidence::Report).await }.boxed()
-    };
-    running.rollouts.watch_quality(Arc::new(compare), node.settings.record_interval);
-
-    let weak_node = Arc::downgrade(node);
-    let replay = move |rollout: Arc<Rollout>, jobs| {
-        let node = weak_node.upgrade().ok_or(ReplayProblem::Failed);
-        async move { replay_in_time(&*node?, &rollout, jobs).await }.boxed()
-    };
-    running.rollouts.replay_jobs(Arc::new(replay), node.settings.record_interval);
-}
-
-async fn replay_in_time(
-    node: &Node,
-    rollout: &Rollout,
-    jobs: Vec<String>,
-) -> Result<ReplayCounts, ReplayProblem> {
-    let replayed = tokio::time::timeout(TIMEOUT_MAX, Box::pin(replay(node, rollout, jobs))).await;
-    replayed.ok().flatten().unwrap_or_else(|| {
-        tracing::warn!(rollout = %rollout.name, "the rows of jobs were not replayed within {TIMEOUT_MAX:?}");
-        Err(ReplayProblem::Failed)
-    })
-}
-
-/// Runs the rollout's candidate on the logged rows of the `jobs`. Returns `None` if this node is stopping, or a
-/// version no longer exists.
-async fn replay(
-    node: &Node,
-    rollout: &Rollout,
-    jobs: Vec<String>,
-) -> Option<Result<ReplayCounts, ReplayProblem>> {
-    let running = node.running().ok()?;
-    let state = running.consensus.applied().state;
-    let model = state.models.get(rollout.spec.model.as_str())?;
-    let stable = model.versions.get(&rollout.stable())?;
-    let candidate = model.versions.get(rollout.spec.candidate()?)?;
-
-    let versions = comparison_request(node, &state, &model.name, [stable, candidate]).await;
-    let mut shadows = rollout.spec.stages().into_iter().filter_map(|stage| stage.shadow);
-    let request = ReplayRequest {
-        model: model.name.to_string(),
-        jobs,
-        versions: ComparisonRequest { replay_rows_max: sample_rows(rollout), ..versions },
-        agreement: shadows.find(|shadow| shadow.when.is_empty()).map(|shadow| freeze(&shadow.comparison)),
-        classes: freeze(&stable.classes.as_deref().unwrap_or_default().to_vec()),
-        nan_is_missing: starling_engine::remote::contract::Contract::from_version(stable)
-            .is_some_and(|it| it.is_for_json()),
-    };
-    Some(running.inference_log.replay(request).await)
-}
 
 async fn measure_window(node: &Node, model: String, window: Duration) -> Result<QualityResponse, String> {
     let last_ms = starling_timing::as_millis(window);
@@ -135,12 +68,12 @@ pub(crate) async fn measure_for_test(
     node: &Node,
     state: &State,
     condition: &AlertCondition,
-    models: &ModelPatterns,
+    may_access: impl Fn(&str) -> bool,
     reports: &mut [NodeReport],
 ) -> Result<(), Status> {
     if condition.signal.is_drift() {
         let running = node.running()?;
-        let is_wanted = |name: &str| models.have(name) && condition.covers_model(name);
+        let is_wanted = |name: &str| may_access(name) && condition.covers_model(name);
         let mut checks = running.inference_log.check_drift(state, is_wanted).await;
         let live = other_nodes::live(running);
         for report in reports.iter_mut().filter(|report| live.iter().any(|id| id.get() == report.node_id)) {
@@ -154,7 +87,7 @@ pub(crate) async fn measure_for_test(
         .models
         .iter()
         .map(|model| (model.id, model.name.to_string()))
-        .filter(|(_, name)| models.have(name) && condition.covers_model(name))
+        .filter(|(_, name)| may_access(name) && condition.covers_model(name))
         .filter(|(_, name)| Quality::from_model(state, name).is_some())
         .collect();
     for (id, name) in covered {
@@ -234,16 +167,14 @@ pub(crate) async fn measure_here(
 /// Refuses a `Quality` document that does not fit its model, or whose label table no node may read. A dry run
 /// checks only the table, because the other documents of the same manifest have not been applied.
 pub(crate) async fn check(node: &Node, model: &str, document: &str, is_dry_run: bool) -> Result<(), Status> {
-    let mut document: serde_json::Value =
-        serde_json::from_str(document).map_err(crate::servers::admin::invalid)?;
-    let quality: Quality =
-        serde_json::from_value(document["spec"].take()).map_err(crate::servers::admin::invalid)?;
+    let mut document: serde_json::Value = serde_json::from_str(document).map_err(invalid)?;
+    let quality: Quality = serde_json::from_value(document["spec"].take()).map_err(invalid)?;
     let running = node.running()?;
     let state = recent_state(running).await;
     if !is_dry_run {
-        quality.check_logging(&state, model).map_err(crate::servers::admin::invalid)?;
+        quality.check_logging(&state, model).map_err(invalid)?;
         let names = state.models.get(model).map_or(Ok(()), |model| quality.check_names(&state, model));
-        names.map_err(crate::servers::admin::invalid)?;
+        names.map_err(invalid)?;
     }
     let Some(address) = quality.unreadable_address(&locations(node)) else { return Ok(()) };
     let reports = running.inference.reports().cached(other_nodes::LEADER_TIMEOUT).await.unwrap_or_default();
@@ -285,9 +216,7 @@ fn quality_of(state: &State, model: &str) -> Result<Quality, Status> {
 fn status(error: QualityError) -> Status {
     match error {
         QualityError::NotDeclared(_) => Status::failed_precondition(error.to_string()),
-        QualityError::NotLogged(_) | QualityError::Comparison | QualityError::Periods(_) => {
-            crate::servers::admin::invalid(error)
-        }
+        QualityError::NotLogged(_) | QualityError::Comparison | QualityError::Periods(_) => invalid(error),
         // The cause may be the label table, which the usual message about the inference log would hide.
         QualityError::Record(InferenceLogError::Failed(reason)) => Status::unavailable(reason),
         QualityError::Record(error) => error.into(),
@@ -344,7 +273,7 @@ fn known_versions(running: &RunningNode, model: &Model) -> Vec<KnownVersion> {
 pub(crate) async fn label_access(
     node: &Node,
     running: &RunningNode,
-    models: &ModelPatterns,
+    may_access: impl Fn(&str) -> bool,
     sql: &str,
 ) -> LabelAccess {
     let may_read_labels = sql.contains("ground_truth");
@@ -360,7 +289,7 @@ pub(crate) async fn label_access(
 
     for model in state.models.iter() {
         let name = model.name.as_str();
-        if !models.have(name) {
+        if !may_access(name) {
             continue;
         }
         let quality = Quality::from_model(&state, name).unwrap_or_default();

@@ -17,9 +17,10 @@ use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, Route
 use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
+use super::consumers;
+use super::cutover::{self, Preview};
 use super::new_inputs::{CallerChanges, listed};
 use super::recent_fields::{self, WINDOW_TEXT};
-use super::{consumers, cutover};
 use crate::node::RunningNode;
 
 const INCOMPATIBILITY_ADVICE: &str =
@@ -33,6 +34,7 @@ pub(crate) async fn check(
     command: &Command,
     force: bool,
     timeout: Duration,
+    preview: Preview,
 ) -> Result<String, Status> {
     let Command::Route(command) = command else { return Ok(String::new()) };
 
@@ -68,7 +70,7 @@ pub(crate) async fn check(
             if let Some(live) = live {
                 change = notice(live, &weighted_versions);
                 for version in &weighted_versions {
-                    change = joined(change, cutover::warning(running, &state, known, live, version));
+                    change = joined(change, cutover::warning(running, &state, known, live, version, preview));
                 }
             }
 
@@ -111,7 +113,7 @@ pub(crate) async fn check(
                 require_outputs(live, Some(&**version), &shadow.comparison)
                     .map_err(|status| at(&format!("{path}.comparison.outputs"), &status))?;
                 changes.push(CallerChanges::between(&schema, live, version));
-                notice = joined(notice, cutover::warning(running, &state, model, live, version));
+                notice = joined(notice, cutover::warning(running, &state, model, live, version, preview));
             }
 
             if changes.iter().all(CallerChanges::is_empty) {
@@ -180,6 +182,7 @@ pub(crate) fn with_rollout_warning(
     running: &RunningNode,
     state: &State,
     command: &Command,
+    preview: Preview,
 ) -> String {
     let Command::Rollout(RolloutCommand::Start { spec, .. }) = command else { return notice };
 
@@ -204,7 +207,7 @@ pub(crate) fn with_rollout_warning(
     });
 
     let notice = joined(joined(notice, other_types), earlier_rollback_warning(state, spec));
-    let notice = joined(notice, cutover_warnings(running, state, spec));
+    let notice = joined(notice, cutover_warnings(running, state, spec, preview));
     let Some(model) = state.models.get(spec.model.as_str()) else { return notice };
     joined(notice, embedding_mix::warning(split_versions(model, spec)))
 }
@@ -230,13 +233,19 @@ pub(crate) fn require_one_embedding(
     refused.map_or(Ok(()), |mix| Err(Status::failed_precondition(mix.refusal(model.name.as_str()))))
 }
 
-fn cutover_warnings(running: &RunningNode, state: &State, spec: &RolloutSpec<VersionRef>) -> Option<String> {
+fn cutover_warnings(
+    running: &RunningNode,
+    state: &State,
+    spec: &RolloutSpec<VersionRef>,
+    preview: Preview,
+) -> Option<String> {
     let model = state.models.get(spec.model.as_str())?;
     let stable = model.version(&spec.from)?;
     let named = spec.candidate().into_iter().chain(spec.arms().iter().map(|arm| &arm.version));
-    let warnings = Vec::from_iter(
-        named.filter_map(|named| cutover::warning(running, state, model, stable, model.version(named)?)),
-    );
+    let warnings =
+        Vec::from_iter(named.filter_map(|named| {
+            cutover::warning(running, state, model, stable, model.version(named)?, preview)
+        }));
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
