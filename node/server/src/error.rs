@@ -49,4 +49,14 @@ impl OperationError {
     pub(crate) fn internal(reason: impl Display) -> Self {
         Self::Internal(reason.to_string())
     }
+
+    /// Adds the path of the field to a refusal. Other errors are about no field, and stay as they are.
+    pub(crate) fn at(mut self, path: &str) -> Self {
+        if let Self::InvalidArgument(message) | Self::NotFound(message) | Self::FailedPrecondition(message) =
+            &mut self
+        {
+            *message = format!("{path}: {message}");
+        }
+        self
+    }
 }

@@ -20,10 +20,10 @@ use starling_monitoring::quality::response::Confidence;
 use starling_proto::admin::{QualityRequest, QualityResponse};
 use starling_proto::peer::node_report::MeasuredQuality;
 use starling_proto::peer::{MeasureQualityRequest, NodeReport};
-use tonic::{Code, Status};
+use tonic::Code;
 
+use crate::error::OperationError;
 use crate::node::{Node, RunningNode};
-use crate::servers::admin::invalid;
 use crate::{other_nodes, stored_versions};
 
 /// Longest time for one measurement.
@@ -57,7 +57,7 @@ async fn measure_in_time(
         }
     };
     match tokio::time::timeout(TIMEOUT_MAX, measured).await {
-        Ok(measured) => measured.map_err(|status| status.message().to_owned()),
+        Ok(measured) => measured.map_err(|error| error.to_string()),
         Err(_) => Err(format!("the measurement took more than {TIMEOUT_MAX:?}{advice}")),
     }
 }
@@ -70,7 +70,7 @@ pub(crate) async fn measure_for_test(
     condition: &AlertCondition,
     may_access: impl Fn(&str) -> bool,
     reports: &mut [NodeReport],
-) -> Result<(), Status> {
+) -> Result<(), OperationError> {
     if condition.signal.is_drift() {
         let running = node.running()?;
         let is_wanted = |name: &str| may_access(name) && condition.covers_model(name);
@@ -102,7 +102,7 @@ pub(crate) async fn measure_for_test(
 }
 
 /// Answers a user's `Quality` call, with default settings if they apply to the model.
-pub(crate) async fn report(node: &Node, request: QualityRequest) -> Result<QualityResponse, Status> {
+pub(crate) async fn report(node: &Node, request: QualityRequest) -> Result<QualityResponse, OperationError> {
     let state = recent_state(node.running()?).await;
     let Some(default) = Quality::default_for_report(&state, &request.model) else {
         return measure(node, &state, request, Confidence::Report).await;
@@ -120,7 +120,7 @@ async fn measure(
     state: &State,
     request: QualityRequest,
     confidence: Confidence,
-) -> Result<QualityResponse, Status> {
+) -> Result<QualityResponse, OperationError> {
     let running = node.running()?;
     let quality = quality_of(state, &request.model)?;
     let Some(address) = quality.unreadable_address(&locations(node)) else {
@@ -140,41 +140,47 @@ async fn measure(
                     "this node may not read {address}, and node {node_id} failed: {}",
                     status.message()
                 );
-                unavailable = Some(Status::unavailable(reason));
+                unavailable = Some(OperationError::Unavailable(reason));
             }
-            Err(status) => return Err(Status::new(status.code(), status.message())),
+            Err(status) => return Err(OperationError::Peer(status)),
         }
     }
 
-    Err(unavailable.unwrap_or_else(|| Status::unavailable(not_allowed(&address))))
+    Err(unavailable.unwrap_or_else(|| OperationError::Unavailable(not_allowed(&address))))
 }
 
-/// Measures for another node. PERMISSION_DENIED means that this node may not read the label table.
+/// Measures for another node. `PermissionDenied` means that this node may not read the label table.
 pub(crate) async fn measure_here(
     node: &Node,
     request: MeasureQualityRequest,
-) -> Result<QualityResponse, Status> {
+) -> Result<QualityResponse, OperationError> {
     let confidence = if request.for_alerts { Confidence::Alerts } else { Confidence::Report };
     let request = request.request.unwrap_or_default();
     let state = recent_state(node.running()?).await;
     let quality = quality_of(&state, &request.model)?;
     match quality.unreadable_address(&locations(node)) {
-        Some(address) => Err(Status::permission_denied(not_allowed(&address))),
+        Some(address) => Err(OperationError::PermissionDenied(not_allowed(&address))),
         None => Box::pin(measure_with(node, &state, &quality, request, confidence)).await,
     }
 }
 
 /// Refuses a `Quality` document that does not fit its model, or whose label table no node may read. A dry run
 /// checks only the table, because the other documents of the same manifest have not been applied.
-pub(crate) async fn check(node: &Node, model: &str, document: &str, is_dry_run: bool) -> Result<(), Status> {
-    let mut document: serde_json::Value = serde_json::from_str(document).map_err(invalid)?;
-    let quality: Quality = serde_json::from_value(document["spec"].take()).map_err(invalid)?;
+pub(crate) async fn check(
+    node: &Node,
+    model: &str,
+    document: &str,
+    is_dry_run: bool,
+) -> Result<(), OperationError> {
+    let mut document: serde_json::Value = serde_json::from_str(document).map_err(OperationError::invalid)?;
+    let quality: Quality =
+        serde_json::from_value(document["spec"].take()).map_err(OperationError::invalid)?;
     let running = node.running()?;
     let state = recent_state(running).await;
     if !is_dry_run {
-        quality.check_logging(&state, model).map_err(invalid)?;
+        quality.check_logging(&state, model).map_err(OperationError::invalid)?;
         let names = state.models.get(model).map_or(Ok(()), |model| quality.check_names(&state, model));
-        names.map_err(invalid)?;
+        names.map_err(OperationError::invalid)?;
     }
     let Some(address) = quality.unreadable_address(&locations(node)) else { return Ok(()) };
     let reports = running.inference.reports().cached(other_nodes::LEADER_TIMEOUT).await.unwrap_or_default();
@@ -187,7 +193,7 @@ pub(crate) async fn check(node: &Node, model: &str, document: &str, is_dry_run: 
     if other_nodes::others(running).into_iter().any(|id| may_read(id.get())) {
         return Ok(());
     }
-    Err(Status::invalid_argument(format!("quality.labels.from: {}", not_allowed(&address))))
+    Err(OperationError::InvalidArgument(format!("quality.labels.from: {}", not_allowed(&address))))
 }
 
 fn not_allowed(address: &str) -> String {
@@ -208,17 +214,19 @@ async fn recent_state(running: &RunningNode) -> Arc<State> {
     applied.map_or_else(|_| running.consensus.applied().state, |applied| applied.state)
 }
 
-fn quality_of(state: &State, model: &str) -> Result<Quality, Status> {
+fn quality_of(state: &State, model: &str) -> Result<Quality, OperationError> {
     stored_versions::named(state, model)?;
-    Quality::measurable_settings(state, model).map_err(status)
+    Quality::measurable_settings(state, model).map_err(operation_error)
 }
 
-fn status(error: QualityError) -> Status {
+fn operation_error(error: QualityError) -> OperationError {
     match error {
-        QualityError::NotDeclared(_) => Status::failed_precondition(error.to_string()),
-        QualityError::NotLogged(_) | QualityError::Comparison | QualityError::Periods(_) => invalid(error),
+        QualityError::NotDeclared(_) => OperationError::FailedPrecondition(error.to_string()),
+        QualityError::NotLogged(_) | QualityError::Comparison | QualityError::Periods(_) => {
+            OperationError::invalid(error)
+        }
         // The cause may be the label table, which the usual message about the inference log would hide.
-        QualityError::Record(InferenceLogError::Failed(reason)) => Status::unavailable(reason),
+        QualityError::Record(InferenceLogError::Failed(reason)) => OperationError::Unavailable(reason),
         QualityError::Record(error) => error.into(),
     }
 }
@@ -229,7 +237,7 @@ async fn measure_with(
     quality: &Quality,
     mut request: QualityRequest,
     confidence: Confidence,
-) -> Result<QualityResponse, Status> {
+) -> Result<QualityResponse, OperationError> {
     let model = stored_versions::named(state, &request.model)?;
     let versions = request.versions.iter().map(|wanted| stored_versions::version_of(state, model, wanted));
     let versions = versions.collect::<Result<Vec<_>, _>>()?;
@@ -248,7 +256,7 @@ async fn measure_with(
     let ranking = quality.ranking(state, model.name.as_str());
     let measurement =
         Measurement { request, confidence, locations, databases, comparison, versions, ranking };
-    quality.measure(&node.running()?.inference_log, measurement).await.map_err(status)
+    quality.measure(&node.running()?.inference_log, measurement).await.map_err(operation_error)
 }
 
 fn databases(node: &Node) -> BTreeMap<String, PathBuf> {

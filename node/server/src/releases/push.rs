@@ -25,14 +25,12 @@ use starling_resources::ranking::Ranking;
 use starling_serving::placement::assignment::Assignments;
 use starling_serving::placement::nodes::candidates;
 use starling_serving::request_schema::{declared, inherited_contract};
-use tonic::Status;
 use uuid::Uuid;
 
 use super::checks::signature_compatibility::live;
 use crate::caller::Caller;
+use crate::error::OperationError;
 use crate::node::{Node, RunningNode};
-use crate::servers::admin::invalid;
-use crate::servers::errors::{artifact_status, propose_status, read_status};
 
 /// What the caller has announced about the file, after validation.
 #[derive(Debug, PartialEq, Eq)]
@@ -81,10 +79,10 @@ pub(crate) async fn add_version(
     caller: &Caller,
     announced: PushMetadata,
     mut upload: Upload,
-    check_kind: impl Fn(&ModelKind) -> Result<(), Status> + Send + 'static,
-) -> Result<PushVersionResponse, Status> {
+    check_kind: impl Fn(&ModelKind) -> Result<(), OperationError> + Send + 'static,
+) -> Result<PushVersionResponse, OperationError> {
     let running = node.running()?;
-    let file = upload.flushed_path().await.map_err(|error| artifact_status(&error))?;
+    let file = upload.flushed_path().await?;
     let Inspection {
         signature,
         notice,
@@ -107,7 +105,7 @@ pub(crate) async fn add_version(
     let ranking_notice = ranking
         .map_or(Ok(None), |ranking| ranking.check_version(&signature, &classes))
         .map_err(|reason| {
-            Status::invalid_argument(format!(
+            OperationError::InvalidArgument(format!(
                 "the model has `rank`, and this version cannot be ranked: {reason}"
             ))
         })?;
@@ -118,13 +116,11 @@ pub(crate) async fn add_version(
         tracing::info!(model = %announced.model, label, "{notice}");
     }
 
-    let (digest, size_bytes) =
-        upload.keep(announced.digest).await.map_err(|error| artifact_status(&error))?;
+    let (digest, size_bytes) = upload.keep(announced.digest).await?;
     running
         .artifacts
         .replicate_to_majority(digest, size_bytes, caller.timeout, node.settings.admin_timeout)
-        .await
-        .map_err(|error| artifact_status(&error))?;
+        .await?;
     let replaced = replace_failed(running, caller, &announced, digest).await?;
     let origin = announced.origin.clone();
 
@@ -250,10 +246,10 @@ async fn replace_failed(
     caller: &Caller,
     announced: &PushMetadata,
     digest: ArtifactDigest,
-) -> Result<Option<String>, Status> {
+) -> Result<Option<String>, OperationError> {
     let Some(label) = &announced.label else { return Ok(None) };
     let consensus = &running.consensus;
-    let applied = consensus.linearize(caller.timeout).await.map_err(|error| read_status(&error))?;
+    let applied = consensus.linearize(caller.timeout).await?;
     let failed = failed_with_label(&applied.state, &announced.model, label, digest, &announced.settings);
     let Some(ordinal) = failed else { return Ok(None) };
     let delete =
@@ -264,7 +260,7 @@ async fn replace_failed(
     match deleted {
         Ok(_) => Ok(Some(format!("it replaces version {ordinal}, which had failed and is deleted"))),
         Err(ProposeError::Rejected(_)) => Ok(None),
-        Err(error) => Err(propose_status(&error)),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -291,27 +287,27 @@ pub(crate) async fn inspect_upload(
     node: &Node,
     announced: &PushMetadata,
     file: PathBuf,
-    check_kind: impl Fn(&ModelKind) -> Result<(), Status> + Send + 'static,
-) -> Result<Inspection, Status> {
+    check_kind: impl Fn(&ModelKind) -> Result<(), OperationError> + Send + 'static,
+) -> Result<Inspection, OperationError> {
     let state = node.running()?.consensus.applied().state;
     let level = supported_level(&state);
     let forms = announced.predecessor(&state).map(OutputForms::from_version).unwrap_or_default();
     let runtime = runtime_for(node, announced.model.as_str())?.with_output_forms(forms);
     inspect_in(runtime, node, file, announced.settings, check_kind, move |folder: &Path| {
         if bundle::needs_entry(folder) {
-            return Err(invalid(format!(
+            return Err(OperationError::invalid(format!(
                 "model.py would not run, because an ONNX file is next to it; push the folder with this release's \
                  command line, or add \"{ENTRY_OPTION}\": \"model.py\" to its {OPTIONS_FILE}"
             )));
         }
         if level < INHERITANCE_SINCE && bundle::has_entry(folder) {
-            return Err(Status::failed_precondition(
-                "model.py next to an ONNX file needs all nodes to be upgraded",
+            return Err(OperationError::FailedPrecondition(
+                "model.py next to an ONNX file needs all nodes to be upgraded".to_owned(),
             ));
         }
         // The engine reports other faults of the folder.
         bundle::Contents::new(folder, &[])
-            .map_or(Ok(()), |contents| contents.check_parts(true).map_err(invalid))
+            .map_or(Ok(()), |contents| contents.check_parts(true).map_err(OperationError::invalid))
     })
     .await
 }
@@ -323,13 +319,13 @@ pub(crate) async fn inspect(
     model: &str,
     file: PathBuf,
     settings: VersionSettings,
-    check_kind: impl Fn(&ModelKind) -> Result<(), Status> + Send + 'static,
-    prepare: impl FnOnce(&Path) -> Result<(), Status> + Send + 'static,
-) -> Result<Inspection, Status> {
+    check_kind: impl Fn(&ModelKind) -> Result<(), OperationError> + Send + 'static,
+    prepare: impl FnOnce(&Path) -> Result<(), OperationError> + Send + 'static,
+) -> Result<Inspection, OperationError> {
     inspect_in(runtime_for(node, model)?, node, file, settings, check_kind, prepare).await
 }
 
-fn runtime_for(node: &Node, model: &str) -> Result<EngineContext, Status> {
+fn runtime_for(node: &Node, model: &str) -> Result<EngineContext, OperationError> {
     let state = node.running()?.consensus.applied().state;
     let runtime = node.onnx.clone().for_cluster_at(supported_level(&state));
     Ok(runtime.for_model(Some(model)).with_env(declared::env(&state, model)))
@@ -340,9 +336,9 @@ async fn inspect_in(
     node: &Node,
     file: PathBuf,
     settings: VersionSettings,
-    check_kind: impl Fn(&ModelKind) -> Result<(), Status> + Send + 'static,
-    prepare: impl FnOnce(&Path) -> Result<(), Status> + Send + 'static,
-) -> Result<Inspection, Status> {
+    check_kind: impl Fn(&ModelKind) -> Result<(), OperationError> + Send + 'static,
+    prepare: impl FnOnce(&Path) -> Result<(), OperationError> + Send + 'static,
+) -> Result<Inspection, OperationError> {
     let artifacts = node.running()?.artifacts.clone();
     let inspected = tokio::task::spawn_blocking(move || {
         inspect_unpacked(&onnx, &artifacts, &file, &settings, check_kind, prepare)
@@ -352,7 +348,7 @@ async fn inspect_in(
         Ok(inspection) => inspection,
         Err(failed) => {
             tracing::error!(%failed, "reading a model file has panicked");
-            Err(Status::internal("the model file could not be read; see the log of this node"))
+            Err(OperationError::internal("the model file could not be read; see the log of this node"))
         }
     }
 }
@@ -362,24 +358,25 @@ fn inspect_unpacked(
     artifacts: &ArtifactStore,
     file: &Path,
     settings: &VersionSettings,
-    check_kind: impl Fn(&ModelKind) -> Result<(), Status>,
-    prepare: impl FnOnce(&Path) -> Result<(), Status>,
-) -> Result<Inspection, Status> {
-    let refused =
-        |reason: &dyn Display| Status::invalid_argument(format!("not a model that can be served: {reason}"));
+    check_kind: impl Fn(&ModelKind) -> Result<(), OperationError>,
+    prepare: impl FnOnce(&Path) -> Result<(), OperationError>,
+) -> Result<Inspection, OperationError> {
+    let refused = |reason: &dyn Display| {
+        OperationError::InvalidArgument(format!("not a model that can be served: {reason}"))
+    };
     let read = |path: &Path| {
         check_kind(&onnx.kind_of(path).map_err(|error| refused(&error))?)?;
         onnx.inspect(path, settings).map_err(|reason| refused(&reason))
     };
-    if !bundle::is_bundle(file).map_err(|error| Status::internal(error.to_string()))? {
+    if !bundle::is_bundle(file).map_err(OperationError::internal)? {
         return read(file);
     }
     let size_bytes = file.metadata().map_or(0, |metadata| metadata.len());
     let scratch = artifacts.scratch_folder(size_bytes).map_err(|error| {
         let text = format!("a folder to unpack into cannot be made: {error}");
         match error.kind() {
-            ErrorKind::StorageFull => Status::resource_exhausted(text),
-            _ => Status::internal(text),
+            ErrorKind::StorageFull => OperationError::ResourceExhausted(text),
+            _ => OperationError::Internal(text),
         }
     })?;
     bundle::unpack(file, scratch.path()).map_err(|error| refused(&error))?;
@@ -405,7 +402,7 @@ async fn register(
     caller: &Caller,
     announced: PushMetadata,
     contents: Contents,
-) -> Result<PushVersionResponse, Status> {
+) -> Result<PushVersionResponse, OperationError> {
     let Contents {
         digest,
         size_bytes,
@@ -441,14 +438,9 @@ async fn register(
     };
 
     let consensus = &running.consensus;
-    let accepted = consensus
-        .propose(&caller.principal, request_id, Command::Model(register), caller.timeout)
-        .await
-        .map_err(|error| propose_status(&error))?;
-    let applied = consensus
-        .wait_applied(accepted.log_index, caller.timeout)
-        .await
-        .map_err(|error| read_status(&error))?;
+    let accepted =
+        consensus.propose(&caller.principal, request_id, Command::Model(register), caller.timeout).await?;
+    let applied = consensus.wait_applied(accepted.log_index, caller.timeout).await?;
 
     // The version was created now, or exists already under its label.
     let wanted = match (accepted.created, label) {
@@ -461,7 +453,9 @@ async fn register(
         .get(model.as_str())
         .zip(wanted)
         .and_then(|(model, wanted)| model.version(&wanted).cloned())
-        .ok_or_else(|| Status::not_found(format!("model '{model}' was deleted as soon as it was pushed")))?;
+        .ok_or_else(|| {
+            OperationError::NotFound(format!("model '{model}' was deleted as soon as it was pushed"))
+        })?;
 
     Ok(PushVersionResponse {
         model: model.to_string(),

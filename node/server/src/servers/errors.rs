@@ -157,7 +157,7 @@ fn rejection_status(rejection: &Rejection) -> Status {
     }
 }
 
-pub(crate) fn propose_status(error: &ProposeError) -> Status {
+pub(super) fn propose_status(error: &ProposeError) -> Status {
     match error {
         ProposeError::Rejected(rejection) => rejection_status(rejection),
         ProposeError::Unavailable(_) => Status::unavailable(error.to_string()),
@@ -165,14 +165,14 @@ pub(crate) fn propose_status(error: &ProposeError) -> Status {
     }
 }
 
-pub(crate) fn read_status(error: &ReadError) -> Status {
+pub(super) fn read_status(error: &ReadError) -> Status {
     match error {
         ReadError::Unavailable(_) => Status::unavailable(error.to_string()),
         ReadError::TimedOut(_) => Status::deadline_exceeded(error.to_string()),
     }
 }
 
-pub(crate) fn artifact_status(error: &ArtifactError) -> Status {
+pub(super) fn artifact_status(error: &ArtifactError) -> Status {
     let text = error.to_string();
     match error {
         ArtifactError::Io { .. } => Status::internal(text),

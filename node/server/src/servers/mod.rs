@@ -1,9 +1,9 @@
 //! The ports for gRPC, REST and metrics, with the checks that every request passes first.
 
-pub(crate) mod admin;
+mod admin;
 pub mod auth;
 mod entry;
-pub(crate) mod errors;
+mod errors;
 mod feedback;
 mod grpc;
 mod grpc_calls;

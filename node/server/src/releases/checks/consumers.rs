@@ -17,10 +17,10 @@ use starling_resources::document::spec_of;
 use starling_resources::ranking::Ranking;
 use starling_resources::{Kind, all_of};
 use starling_serving::request_schema::declared;
-use tonic::Status;
 
 use super::downstream;
 use super::stream_schemas::versions_to_check;
+use crate::error::OperationError;
 use crate::node::RunningNode;
 
 #[derive(Debug, Default)]
@@ -58,13 +58,13 @@ pub(crate) fn check_rollout(
     running: &RunningNode,
     state: &State,
     command: &Command,
-) -> Result<Option<String>, Status> {
+) -> Result<Option<String>, OperationError> {
     let Some((model, versions)) = versions_to_check(state, command) else { return Ok(None) };
     // The first version is the one that has the traffic now.
     let mut findings = find(running, state, model, versions[0], &versions[1..]);
     let refusals = [&findings.errors[..], &findings.changed_forms].concat();
     if !refusals.is_empty() {
-        return Err(Status::invalid_argument(refusals.join("; ")));
+        return Err(OperationError::InvalidArgument(refusals.join("; ")));
     }
     findings.warnings.extend(downstream::rollout_notice(state, model, command));
     Ok(findings.into_notice())

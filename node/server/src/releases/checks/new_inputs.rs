@@ -12,11 +12,11 @@ use starling_domain::{
     Command, Model, ModelCommand, RolloutCommand, RolloutName, State, Version, VersionRef,
 };
 use starling_serving::request_schema::{Presence, RequestSchema};
-use tonic::Status;
 
 use super::recent_fields::{self, ClusterFieldCounts, WINDOW_TEXT};
 use super::signature_compatibility::require_one_column_order;
 use crate::caller::Caller;
+use crate::error::OperationError;
 use crate::node::RunningNode;
 
 /// Maximum number of fields that a message names.
@@ -138,7 +138,7 @@ pub(crate) async fn check_rollout(
     state: &State,
     command: &Command,
     timeout: Duration,
-) -> Result<(), Status> {
+) -> Result<(), OperationError> {
     let Some(plan) = Plan::from_command(state, command) else {
         return Ok(());
     };
@@ -151,7 +151,7 @@ pub(crate) async fn check_rollout(
     let changes = plan.versions.iter().map(|version| CallerChanges::between(&schema, plan.stable, version));
     let changes: Vec<CallerChanges<'_>> = changes.collect();
     plan.check_names(&changes).map_err(|problem| {
-        Status::invalid_argument(format!("rollout '{name}': spec.newInputs: {problem}"))
+        OperationError::InvalidArgument(format!("rollout '{name}': spec.newInputs: {problem}"))
     })?;
     if changes.iter().all(CallerChanges::is_empty) {
         return Ok(());
@@ -160,7 +160,7 @@ pub(crate) async fn check_rollout(
     let recent = recent_fields::gather(running, plan.model.name.as_str(), timeout).await?;
     match changes.iter().find_map(|changes| changes.obstacle(&recent)) {
         None => Ok(()),
-        Some(obstacle) => Err(Status::failed_precondition(format!(
+        Some(obstacle) => Err(OperationError::FailedPrecondition(format!(
             "rollout '{name}': {obstacle}; update the callers, and try again a minute after the last such request. Version '{}' already accepts the updated requests",
             plan.stable.label
         ))),
@@ -275,7 +275,7 @@ pub(crate) async fn check_deletion(
     running: &RunningNode,
     caller: &Caller,
     command: &Command,
-) -> Result<(), Status> {
+) -> Result<(), OperationError> {
     let Command::Model(ModelCommand::DeleteVersion { model, version }) = command else { return Ok(()) };
 
     caller.models.check(model.as_str())?;
@@ -298,7 +298,7 @@ pub(crate) async fn check_deletion(
 
     match lost.iter().find(|name| recent.routed_with(name) > 0) {
         None => Ok(()),
-        Some(name) => Err(Status::failed_precondition(format!(
+        Some(name) => Err(OperationError::FailedPrecondition(format!(
             "version '{}' is the last one that takes '{name}', which {} requests in {WINDOW_TEXT} sent; without it they would be refused. Remove the field from the callers first, or add it to `passThrough` of the model",
             version.label,
             recent.routed_with(name)

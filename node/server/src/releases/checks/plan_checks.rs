@@ -7,21 +7,25 @@ use starling_domain::rollouts::spec::{GateTest, Strategy};
 use starling_domain::{Rejection, RolloutName, State, Version, VersionRef};
 use starling_monitoring::quality::Quality;
 use starling_monitoring::quality::gate_checks::check_side_effects;
-use tonic::Status;
 
 use super::signature_compatibility::{
-    at, require_one_embedding, require_outputs, require_successor, split_versions,
+    require_one_embedding, require_outputs, require_successor, split_versions,
 };
 use super::soundness::validate_plan;
+use crate::error::OperationError;
 use crate::node::Node;
-use crate::servers::errors::propose_status;
 use crate::stored_versions;
 
-pub(crate) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>) -> Result<(), Status> {
-    let at = |path: &str, status: &Status| at(&format!("rollout '{name}': {path}"), status);
-    let refused = |path: &str, rejection: Rejection| at(path, &propose_status(&rejection.into()));
+pub(crate) fn check(
+    state: &State,
+    name: &RolloutName,
+    spec: &RolloutSpec<VersionRef>,
+) -> Result<(), OperationError> {
+    let at = |path: &str, error: OperationError| error.at(&format!("rollout '{name}': {path}"));
+    let unknown =
+        |path: &str, rejection: Rejection| at(path, OperationError::NotFound(rejection.to_string()));
     let Some(model) = state.models.get(spec.model.as_str()) else {
-        return Err(refused("spec.model", Rejection::UnknownModel(spec.model.clone())));
+        return Err(unknown("spec.model", Rejection::UnknownModel(spec.model.clone())));
     };
 
     let stable = model.version(&spec.from);
@@ -29,17 +33,17 @@ pub(crate) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
         let Some(known) = model.version(version) else {
             let model = spec.model.clone();
             let version = version.to_string();
-            return Err(refused(&path, Rejection::UnknownVersion { model, version }));
+            return Err(unknown(&path, Rejection::UnknownVersion { model, version }));
         };
         if let Some(stable) = stable {
             require_successor(stable, known, state.cluster.feature_level)
-                .map_err(|status| at(&path, &status))?;
+                .map_err(|error| at(&path, error))?;
         }
     }
 
     let is_stable = |version: &Version| stable.is_some_and(|stable| stable.ordinal == version.ordinal);
     require_one_embedding(model, &split_versions(model, spec), is_stable)
-        .map_err(|status| at("spec.strategy", &status))?;
+        .map_err(|error| at("spec.strategy", error))?;
 
     let validation = match &spec.strategy {
         Strategy::BlueGreen { validate, .. } => validate.as_ref().map(|found| ("blueGreen.validate", found)),
@@ -49,16 +53,17 @@ pub(crate) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
     if let (Some((path, validation)), Some(stable)) = (validation, stable) {
         let path = format!("spec.strategy.{path}.comparison.outputs");
         let candidate = spec.candidate().and_then(|named| model.version(named)).map(|version| &**version);
-        require_outputs(stable, candidate, &validation.comparison).map_err(|status| at(&path, &status))?;
+        require_outputs(stable, candidate, &validation.comparison).map_err(|error| at(&path, error))?;
     }
 
     if spec.gates().any(|gate| matches!(gate.test, GateTest::Quality { .. })) {
         let measurable = Quality::measurable_settings(state, spec.model.as_str());
-        measurable
-            .map_err(|error| at("the gate `quality`", &Status::failed_precondition(error.to_string())))?;
+        measurable.map_err(|error| {
+            at("the gate `quality`", OperationError::FailedPrecondition(error.to_string()))
+        })?;
     }
 
-    let unsound = |problem| Status::invalid_argument(format!("rollout '{name}': {problem}"));
+    let unsound = |problem| OperationError::InvalidArgument(format!("rollout '{name}': {problem}"));
     validate_plan(spec).map_err(unsound)?;
 
     match unused_gate(spec) {
@@ -66,7 +71,7 @@ pub(crate) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<Versio
         Some(index) => {
             let reason = "mirrored requests have a lower priority, so their latencies are not representative, and \
              strategy shadow has no others; leave it out, or use blueGreen with `validate`";
-            Err(at(&format!("spec.gates[{index}]"), &Status::invalid_argument(reason)))
+            Err(at(&format!("spec.gates[{index}]"), OperationError::invalid(reason)))
         }
     }
 }
@@ -76,7 +81,7 @@ pub(crate) fn check_new(
     state: &State,
     name: &RolloutName,
     spec: &RolloutSpec<VersionRef>,
-) -> Result<(), Status> {
+) -> Result<(), OperationError> {
     let model = spec.model.as_str();
     let (Some(model), Some(quality)) = (state.models.get(model), Quality::from_model(state, model)) else {
         return Ok(());
@@ -95,7 +100,7 @@ pub(crate) async fn check_services(
     state: &State,
     name: &RolloutName,
     spec: &RolloutSpec<VersionRef>,
-) -> Result<(), Status> {
+) -> Result<(), OperationError> {
     let model = state
         .models
         .get(spec.model.as_str())
@@ -115,8 +120,10 @@ pub(crate) async fn check_services(
     check_side_effects(&spec, &with_effects).map_err(|reason| never_decides(name, reason))
 }
 
-fn never_decides(name: &RolloutName, reason: impl std::fmt::Display) -> Status {
-    Status::failed_precondition(format!("rollout '{name}': the gate `quality` could never decide: {reason}"))
+fn never_decides(name: &RolloutName, reason: impl std::fmt::Display) -> OperationError {
+    OperationError::FailedPrecondition(format!(
+        "rollout '{name}': the gate `quality` could never decide: {reason}"
+    ))
 }
 
 /// All versions that a plan names, each with the path of its field.

@@ -6,8 +6,8 @@ use starling_proto::admin::SilentNode;
 use starling_proto::peer::{FieldCounts, RecentFieldsRequest, RecentFieldsResponse};
 use starling_raft::test_speedup::speedup;
 use starling_serving::request_schema::recent_fields::RECENT_FIELDS_WINDOW;
-use tonic::Status;
 
+use crate::error::OperationError;
 use crate::node::RunningNode;
 use crate::other_nodes::{OtherNode, query_all};
 
@@ -53,11 +53,11 @@ pub(crate) async fn gather(
     running: &RunningNode,
     model: &str,
     timeout: Duration,
-) -> Result<ClusterFieldCounts, Status> {
+) -> Result<ClusterFieldCounts, OperationError> {
     let (sums, silent) = gather_available(running, model, timeout).await;
     let healthy = running.peers.health().borrow().healthy.clone();
     if let Some(node) = silent.iter().find(|node| healthy.iter().any(|id| id.get() == node.node_id)) {
-        return Err(Status::unavailable(format!(
+        return Err(OperationError::Unavailable(format!(
             "node {} did not report which fields its recent requests had: {}; try again",
             node.node_id, node.why
         )));

@@ -15,12 +15,12 @@ use starling_domain::rollouts::{conflict_at, first_conflict, first_difference, w
 use starling_domain::routes::shadows::{Agreement, Comparison};
 use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, State, Version};
 use starling_serving::request_schema::RequestSchema;
-use tonic::Status;
 
 use super::consumers;
 use super::cutover::{self, Preview};
 use super::new_inputs::{CallerChanges, listed};
 use super::recent_fields::{self, WINDOW_TEXT};
+use crate::error::OperationError;
 use crate::node::RunningNode;
 
 const INCOMPATIBILITY_ADVICE: &str =
@@ -35,7 +35,7 @@ pub(crate) async fn check(
     force: bool,
     timeout: Duration,
     preview: Preview,
-) -> Result<String, Status> {
+) -> Result<String, OperationError> {
     let Command::Route(command) = command else { return Ok(String::new()) };
 
     let state = running.consensus.applied().state;
@@ -53,11 +53,8 @@ pub(crate) async fn check(
                 require_compatible(&weighted_versions, level)?;
                 require_one_column_order(&weighted_versions)?;
                 let has_traffic = |it: &Version| route.is_some_and(|route| route.weight_of(it.ordinal) > 0);
-                require_one_embedding(known, &weighted_versions, has_traffic).map_err(|status| {
-                    Status::failed_precondition(format!(
-                        "{}; --force splits the traffic anyway",
-                        status.message()
-                    ))
+                require_one_embedding(known, &weighted_versions, has_traffic).map_err(|error| {
+                    OperationError::FailedPrecondition(format!("{error}; --force splits the traffic anyway"))
                 })?;
                 // The check above compares only the inputs that the versions share. Callers must send the others too.
                 if let Some((route, live)) = route.zip(live) {
@@ -87,7 +84,7 @@ pub(crate) async fn check(
                 let new = Vec::from_iter(weighted_versions.iter().copied().filter(is_new));
                 let errors = consumers::find(running, &state, known, live, &new).errors;
                 if !force && !errors.is_empty() {
-                    return Err(Status::failed_precondition(format!(
+                    return Err(OperationError::FailedPrecondition(format!(
                         "{}; --force sets the route anyway",
                         errors.join("; ")
                     )));
@@ -109,9 +106,9 @@ pub(crate) async fn check(
                 let Some(version) = model.version(&shadow.version) else { continue };
                 let path = format!("shadows[{index}]");
                 require_substitutable(live, version, level)
-                    .map_err(|status| at(&format!("{path}.version"), &status))?;
+                    .map_err(|error| error.at(&format!("{path}.version")))?;
                 require_outputs(live, Some(&**version), &shadow.comparison)
-                    .map_err(|status| at(&format!("{path}.comparison.outputs"), &status))?;
+                    .map_err(|error| error.at(&format!("{path}.comparison.outputs")))?;
                 changes.push(CallerChanges::between(&schema, live, version));
                 notice = joined(notice, cutover::warning(running, &state, model, live, version, preview));
             }
@@ -143,7 +140,7 @@ async fn require_ready_callers(
     live: &Version,
     versions: &[&Version],
     timeout: Duration,
-) -> Result<(), Status> {
+) -> Result<(), OperationError> {
     // The rules of the first feature level are the strictest. Versions that pass them can share traffic without any
     // change to callers.
     if require_compatible(versions, FeatureLevel::default()).is_ok() {
@@ -164,7 +161,7 @@ async fn require_ready_callers(
         let is_unproven = recent.drawn.requests == 0 && changes.adds_inputs() && !has_traffic;
         let unproven = || format!("no request in {WINDOW_TEXT} shows that callers send the new inputs");
         if let Some(reason) = changes.obstacle(&recent).or_else(|| is_unproven.then(unproven)) {
-            return Err(Status::failed_precondition(format!(
+            return Err(OperationError::FailedPrecondition(format!(
                 "version '{}' cannot serve the requests of '{}': {}; {reason}; {INCOMPATIBILITY_ADVICE}",
                 version.label,
                 live.label,
@@ -225,12 +222,12 @@ pub(crate) fn require_one_embedding(
     model: &Model,
     versions: &[&Version],
     has_traffic: impl Fn(&Version) -> bool,
-) -> Result<(), Status> {
+) -> Result<(), OperationError> {
     let (serving, new): (Vec<&Version>, Vec<&Version>) = versions.iter().partition(|it| has_traffic(it));
     let is_new = |label: &str| new.iter().any(|it| it.label.as_str() == label);
     let mixes = embedding_mix::find(serving.iter().chain(&new).copied());
     let refused = mixes.iter().find(|mix| mix.is_certain && is_new(mix.labels[1]));
-    refused.map_or(Ok(()), |mix| Err(Status::failed_precondition(mix.refusal(model.name.as_str()))))
+    refused.map_or(Ok(()), |mix| Err(OperationError::FailedPrecondition(mix.refusal(model.name.as_str()))))
 }
 
 fn cutover_warnings(
@@ -289,7 +286,7 @@ fn weighted<'a>(model: &'a Model, weights: impl Iterator<Item = (&'a VersionRef,
 
 /// Refuses weights between versions that do not accept the same requests. A single version with the whole
 /// weight may differ from the previous one.
-fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<(), Status> {
+fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<(), OperationError> {
     let Some((heaviest, others)) = versions.split_first() else { return Ok(()) };
     let first_refusal = |one: &Version, others: &[&Version]| {
         others.iter().find_map(|other| require_substitutable(one, other, level).err())
@@ -303,15 +300,15 @@ fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<(), 
         // Checks each pair of the other versions.
         refusal = others.iter().enumerate().find_map(|(index, one)| first_refusal(one, &others[index + 1..]));
     }
-    let Some(status) = refusal else { return Ok(()) };
-    Err(Status::new(status.code(), format!("{}; {INCOMPATIBILITY_ADVICE}", status.message())))
+    let Some(refusal) = refusal else { return Ok(()) };
+    Err(OperationError::FailedPrecondition(format!("{refusal}; {INCOMPATIBILITY_ADVICE}")))
 }
 
 /// Refuses to split traffic between versions that would read a sent matrix in different orders.
-pub(super) fn require_one_column_order(versions: &[&Version]) -> Result<(), Status> {
+pub(super) fn require_one_column_order(versions: &[&Version]) -> Result<(), OperationError> {
     let mut pairs = versions.iter().flat_map(|one| versions.iter().map(move |other| (one, other)));
     let Some((one, other)) = pairs.find(|(one, other)| one.reads_matrix_unlike(other)) else { return Ok(()) };
-    Err(Status::failed_precondition(format!(
+    Err(OperationError::FailedPrecondition(format!(
         "version '{}' reads a matrix as {}, and '{}' as {}, so they cannot share traffic; push the new one again, so \
          that it inherits the callers' order, or change the callers and switch with `starling route set`",
         one.label,
@@ -335,7 +332,7 @@ pub(crate) fn require_outputs(
     version: &Version,
     candidate: Option<&Version>,
     comparison: &Comparison,
-) -> Result<(), Status> {
+) -> Result<(), OperationError> {
     let outputs: Vec<&str> = version.signature.outputs.iter().map(|output| output.name.as_str()).collect();
     let is_ignored = |name: &str| comparison.rule_for(name) == Agreement::Ignore;
     let is_candidate_output = |name: &str| {
@@ -344,23 +341,18 @@ pub(crate) fn require_outputs(
     let is_known = |name: &str| outputs.contains(&name) || is_ignored(name) && is_candidate_output(name);
     match comparison.outputs.iter().find(|(name, _)| !is_known(name)) {
         None if !outputs.is_empty() && outputs.iter().all(|name| is_ignored(name)) => {
-            Err(Status::invalid_argument(format!(
+            Err(OperationError::InvalidArgument(format!(
                 "every output is ignored, so any version would agree; compare at least one of {}",
                 outputs.join(", ")
             )))
         }
         None => Ok(()),
-        Some((name, _)) => Err(Status::invalid_argument(format!(
+        Some((name, _)) => Err(OperationError::InvalidArgument(format!(
             "version '{}' has no output '{name}'; it has {}",
             version.label,
             outputs.join(", ")
         ))),
     }
-}
-
-/// Adds the path of the field to a refusal.
-pub(crate) fn at(path: &str, status: &Status) -> Status {
-    Status::new(status.code(), format!("{path}: {}", status.message()))
 }
 
 /// Refuses a rollout between versions with different signatures. The state machine refuses it too, but cannot
@@ -369,14 +361,14 @@ pub(crate) fn require_successor(
     stable: &Version,
     candidate: &Version,
     level: FeatureLevel,
-) -> Result<(), Status> {
+) -> Result<(), OperationError> {
     let old = &stable.signature;
     let new = &candidate.signature;
     if conflict_at(level.max(FEATURE_LEVEL_MIN), stable, candidate).is_none() {
         return Ok(());
     }
     let differences = differences(old, new);
-    Err(Status::invalid_argument(format!(
+    Err(OperationError::InvalidArgument(format!(
         "version '{}' cannot serve the requests of '{}': {differences}; push a version with the same \
          signature, or go from step to step with `starling route set --force`{}",
         candidate.label,
@@ -406,13 +398,13 @@ pub(crate) fn advice_on_outputs(old: &Version, new: &Version) -> &'static str {
     }
 }
 
-fn require_substitutable(one: &Version, other: &Version, level: FeatureLevel) -> Result<(), Status> {
+fn require_substitutable(one: &Version, other: &Version, level: FeatureLevel) -> Result<(), OperationError> {
     // One version may accept more than the other. Then requests for the other are accepted by both.
     let conflicts = |old: &Version, new: &Version| conflict_at(level, old, new).is_some();
     if !conflicts(one, other) || !conflicts(other, one) {
         return Ok(());
     }
-    Err(Status::failed_precondition(format!(
+    Err(OperationError::FailedPrecondition(format!(
         "version '{}' cannot serve the requests of '{}': {}{}",
         other.label,
         one.label,
@@ -467,7 +459,7 @@ mod tests {
             let [a, b, c] = shapes;
             let versions = [version("a", a), version("b", b), version("c", c)];
             let checked = require_compatible(&versions.iter().collect::<Vec<_>>(), FeatureLevel::default());
-            let message = checked.err().map(|status| status.message().to_owned()).unwrap_or_default();
+            let message = checked.err().map(|error| error.to_string()).unwrap_or_default();
             assert!(
                 message.starts_with(expected) && message.is_empty() == expected.is_empty(),
                 "{shapes:?}: {message}"

@@ -20,9 +20,10 @@ use starling_resources::locations::covers;
 use starling_resources::{all_of, worker_process};
 use starling_serving::RequestContext;
 use starling_tensors::{bytes_elements, element_count};
-use tonic::{Code, Status};
+use tonic::Code;
 use uuid::Uuid;
 
+use crate::error::OperationError;
 use crate::node::Node;
 use crate::other_nodes;
 
@@ -53,7 +54,11 @@ fn routed_streams(state: &State) -> impl Iterator<Item = RoutedStream> + '_ {
 
 /// Refuses a command that would turn the predictions of a stream into dead letters. Returns warnings for the
 /// caller; empty if there are none. `timeout` is that of the whole call.
-pub(crate) async fn check(node: &Node, command: &Command, timeout: Duration) -> Result<String, Status> {
+pub(crate) async fn check(
+    node: &Node,
+    command: &Command,
+    timeout: Duration,
+) -> Result<String, OperationError> {
     let state = node.running()?.consensus.applied().state;
     let Some((model, versions)) = versions_to_check(&state, command) else { return Ok(String::new()) };
 
@@ -81,14 +86,14 @@ pub(crate) async fn check(node: &Node, command: &Command, timeout: Duration) -> 
     for (RoutedStream { name, .. }, checked) in streams.iter().zip(join_all(checks).await) {
         let CheckStreamSchemasResponse { refusal, failure, warnings: mut stream_warnings } = checked;
         if !refusal.is_empty() {
-            return Err(Status::failed_precondition(format!(
+            return Err(OperationError::FailedPrecondition(format!(
                 "job '{name}' would send predictions to its dead-letter topic. Keep the model's outputs, make the registry accept the new schema, or give the job another output topic. The cause is {refusal}"
             )));
         }
 
         // A registry that is down does not hold up a version whose schema is the current one.
         if !failure.is_empty() && !has_same_outputs {
-            return Err(Status::failed_precondition(format!(
+            return Err(OperationError::FailedPrecondition(format!(
                 "the outputs of the model change, and the output schema of job '{name}' could not be checked: {failure}. Try again when the registry is back, or cancel the job"
             )));
         }
@@ -147,7 +152,7 @@ pub(super) fn versions_to_check<'a>(
 async fn check_on_any_node(node: &Node, request: CheckStreamSchemasRequest) -> CheckStreamSchemasResponse {
     let mut reason = match check_here(node, &request).await {
         Ok(checked) => return checked,
-        Err(status) => status.message().to_owned(),
+        Err(error) => error.to_string(),
     };
     if let Ok(running) = node.running() {
         for node_id in other_nodes::others(running) {
@@ -170,16 +175,18 @@ async fn check_on_any_node(node: &Node, request: CheckStreamSchemasRequest) -> C
 pub(crate) async fn check_here(
     node: &Node,
     request: &CheckStreamSchemasRequest,
-) -> Result<CheckStreamSchemasResponse, Status> {
+) -> Result<CheckStreamSchemasResponse, OperationError> {
     let state = node.running()?.consensus.applied().state;
-    let unknown = || Status::not_found("the job or a version is not known yet");
+    let unknown = || OperationError::NotFound("the job or a version is not known yet".to_owned());
     let stream = routed_streams(&state).find(|stream| stream.name == request.job);
     let RoutedStream { job, topics, .. } = stream.ok_or_else(unknown)?;
     let is_allowed =
         |address: &str| node.settings.job_locations.iter().any(|location| covers(location, address));
     let (input_topic, output_topic) = &topics;
     if !(is_allowed(input_topic) && is_allowed(output_topic)) {
-        return Err(Status::failed_precondition("no live node has its brokers in job_places"));
+        return Err(OperationError::FailedPrecondition(
+            "no live node has its brokers in job_places".to_owned(),
+        ));
     }
     let Some(properties) = node.settings.kafka_properties.clone() else {
         return Ok(CheckStreamSchemasResponse::default());

@@ -19,11 +19,11 @@ use starling_serving::placement::availability::{Availability, PlacementView, Tra
 use starling_serving::placement::readiness_view::ReadinessView;
 use starling_serving::routing::routing_table::VersionId;
 use tokio::time::Instant;
-use tonic::Status;
 
 use super::rollback::{compare_with_callers, live_nodes, reports_on};
 use super::signature_compatibility::joined;
 use crate::caller::{Caller, check_access};
+use crate::error::OperationError;
 use crate::node::{Node, RunningNode};
 use crate::proposals::{AdminWrite, answer, submit};
 
@@ -38,7 +38,7 @@ pub(crate) async fn propose(
     node: &Arc<Node>,
     caller: &Caller,
     write: AdminWrite,
-) -> Result<WriteResponse, Status> {
+) -> Result<WriteResponse, OperationError> {
     if !matches!(write.command, Command::Route(_) | Command::Rollout(_)) {
         return Ok(answer(&submit(node, caller, write).await?));
     }
@@ -85,7 +85,7 @@ async fn submit_when_loaded(
     caller: &Caller,
     mut write: AdminWrite,
     mut state: Arc<State>,
-) -> Result<Accepted, Status> {
+) -> Result<Accepted, OperationError> {
     let running = node.running()?;
     let initial_state = Arc::clone(&state);
     let deadline = Instant::now() + node.settings.load_timeout;
@@ -98,7 +98,7 @@ async fn submit_when_loaded(
         let change = if write.allows_unavailable { None } else { change_by(&state, &write.command) };
         // Without a change there is nothing to wait for. An invalid command is submitted too, to get its rejection.
         let Some((model, change)) = change else {
-            return Ok(submit(node, caller, write).await?);
+            return submit(node, caller, write).await;
         };
 
         caller.models.check(model.name.as_str())?;
@@ -133,7 +133,7 @@ async fn submit_when_loaded(
 
         // There is no reason to wait if all versions are loaded, or if the current route cannot serve requests either.
         if verdicts.is_empty() || has_nothing_to_protect {
-            return Ok(submit(node, caller, write).await?);
+            return submit(node, caller, write).await;
         }
 
         // A version that failed to load before this call may load now, so each version gets one new attempt.
@@ -170,7 +170,7 @@ async fn submit_when_loaded(
         // The earlier split must be restored even if the caller has disconnected.
         let outcome = tokio::spawn(replacement).await;
         return outcome.map_err(|_| {
-            Status::internal("the call failed with an internal error; see the log of this node")
+            OperationError::internal("the call failed with an internal error; see the log of this node")
         })?;
     }
 }
@@ -182,7 +182,7 @@ async fn check_callers(
     caller: &Caller,
     state: &State,
     command: &Command,
-) -> Result<Option<String>, Status> {
+) -> Result<Option<String>, OperationError> {
     // `new_inputs::check_rollout` checks these commands more strictly.
     if matches!(command, Command::Rollout(RolloutCommand::Start { .. } | RolloutCommand::SetArms { .. })) {
         return Ok(None);
@@ -215,7 +215,7 @@ async fn in_place(
     before: Arc<State>,
     model: Arc<Model>,
     awaited: Vec<Ordinal>,
-) -> Result<Accepted, Status> {
+) -> Result<Accepted, OperationError> {
     let running = node.running()?;
     let name = model.name.as_str();
     let guards = Vec::from_iter(awaited.iter().map(|ordinal| running.inference.request_load(name, *ordinal)));
@@ -266,7 +266,7 @@ async fn in_place(
         "a version has not loaded as a replacement for the live one"
     );
 
-    Err(Status::failed_precondition(format!(
+    Err(OperationError::FailedPrecondition(format!(
         "version '{label}' of model '{name}' has not loaded as a replacement for the live version, and \
          {restored}: {reason}"
     )))
@@ -365,7 +365,7 @@ async fn unretire(
     caller: &Caller,
     model: ModelName,
     ordinal: Ordinal,
-) -> Result<Arc<State>, Status> {
+) -> Result<Arc<State>, OperationError> {
     let recall = ModelCommand::Recall { model: model.clone(), version: VersionRef::Ordinal(ordinal) };
     submit(node, caller, AdminWrite::from(Command::Model(recall))).await?;
     let ready = AdminWrite::from(Command::Model(ModelCommand::MarkReady { model, ordinal }));
@@ -374,11 +374,11 @@ async fn unretire(
     let applied = applied.wait_for(|applied| applied.index >= index).await;
     applied
         .map(|applied| Arc::clone(&applied.state))
-        .map_err(|_| Status::unavailable("this node is stopping; try another one"))
+        .map_err(|_| OperationError::Unavailable("this node is stopping; try another one".to_owned()))
 }
 
-fn refusal(model: &Model, ordinal: Ordinal, reason: &str) -> Status {
-    Status::failed_precondition(format!(
+fn refusal(model: &Model, ordinal: Ordinal, reason: &str) -> OperationError {
+    OperationError::FailedPrecondition(format!(
         "version '{}' of model '{}' cannot serve requests, so the traffic stays as it is: {reason}; with \
          `route set` and `rollout promote`, `abort` or `undo`, {OVERRIDE}",
         label(model, ordinal),

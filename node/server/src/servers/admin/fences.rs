@@ -80,7 +80,7 @@ async fn write_until_in_force(
         Command::Route(
             RouteCommand::Configure { model, .. } | RouteCommand::Fence(FenceCommand::Set { model, .. }),
         ) => (model.clone(), None),
-        _ => return propose(node, caller, write).await,
+        _ => return Ok(propose(node, caller, write).await?),
     };
 
     let accepted = propose(node, caller, write).await?;

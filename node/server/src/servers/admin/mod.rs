@@ -130,7 +130,7 @@ fn request_id(text: &str) -> Result<RequestId> {
 }
 
 /// Error for a text that is not a valid name, number or id.
-pub(crate) fn invalid(error: impl std::fmt::Display) -> Status {
+fn invalid(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
@@ -254,7 +254,7 @@ impl AdminService {
             if !force {
                 audited::check_deletion(node.running()?, &caller, &write).await?;
             }
-            traffic_rule::propose(&node, &caller, write).await
+            Ok(traffic_rule::propose(&node, &caller, write).await?)
         })
         .await
     }
@@ -480,7 +480,7 @@ impl AdminService {
         let timeout = requested.map_or(quality::TIMEOUT_MAX, |requested| requested.min(quality::TIMEOUT_MAX));
         let node = self.node.clone();
         let request = request.into_inner();
-        let measure = async move { quality::report(&node, request).await };
+        let measure = async move { quality::report(&node, request).await.map_err(Status::from) };
         self.on_control(timeout, measure).await.map(Response::new)
     }
 

@@ -103,7 +103,7 @@ impl PeerAdminService {
         &self,
         request: Request<CheckStreamSchemasRequest>,
     ) -> Result<Response<CheckStreamSchemasResponse>, Status> {
-        stream_schemas::check_here(&self.node, request.get_ref()).await.map(Response::new)
+        Ok(Response::new(stream_schemas::check_here(&self.node, request.get_ref()).await?))
     }
 
     async fn recent_fields(
@@ -117,7 +117,7 @@ impl PeerAdminService {
         &self,
         request: Request<MeasureQualityRequest>,
     ) -> Result<Response<QualityResponse>, Status> {
-        quality::measure_here(&self.node, request.into_inner()).await.map(Response::new)
+        Ok(Response::new(quality::measure_here(&self.node, request.into_inner()).await?))
     }
 
     async fn logs(

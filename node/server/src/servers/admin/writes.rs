@@ -28,7 +28,7 @@ impl AdminService {
     pub(super) async fn write(&self, caller: Caller, write: AdminWrite) -> Result<WriteResponse, Status> {
         let node = self.node.clone();
         let timeout = self.write_timeout(&caller);
-        let call = async move { propose(&node, &caller, write).await };
+        let call = async move { propose(&node, &caller, write).await.map_err(Status::from) };
         self.on_control(timeout, call).await
     }
 

@@ -55,7 +55,7 @@ pub(super) async fn check(
     }
     let start = Command::Rollout(RolloutCommand::Start { name, spec: Box::new(spec), again: request.again });
     let checked = new_inputs::check_rollout(running, &state, &start, caller.timeout).await;
-    checked.map_err(|status| {
+    checked.map_err(Status::from).map_err(|status| {
         Status::new(status.code(), status.message().replace("spec.newInputs", "--new-inputs"))
     })?;
     let notice = check_new_versions(String::new(), running, &state, &start)?;

@@ -119,7 +119,7 @@ impl Deploy for Deployer {
                 return Ok(PushOutcome { label, ordinal: Some(existing.ordinal) });
             }
             if let Some(kind) = &package.kind {
-                pushed_kind::check(kind, &settings, code).map_err(step_error)?;
+                pushed_kind::check(kind, &settings, code).map_err(|error| step_error(error.into()))?;
             }
             if version.dry_run {
                 return Ok(PushOutcome { label, ordinal: None });

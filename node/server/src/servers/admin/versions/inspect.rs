@@ -18,11 +18,12 @@ use starling_engine::Inspection;
 use starling_engine::bundle::{GOLDEN_FOLDER, OPTIONS_FILE};
 use starling_engine::outputs::output_classes;
 use starling_proto::admin::{InspectClassesResponse, InspectVersionResponse, PushVersionRequest};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::push::receive_artifact;
 use super::pushed_kind;
 use crate::caller::Caller;
+use crate::error::OperationError;
 use crate::node::Node;
 use crate::releases::push;
 use crate::servers::admin::lists;
@@ -46,7 +47,7 @@ pub(crate) async fn inspect(
 
     let state = lists::state(node.running()?, false, caller.timeout).await?.state;
     let mut response = InspectVersionResponse {
-        signature: serde_json::to_string(&signature).map_err(internal)?,
+        signature: serde_json::to_string(&signature).map_err(OperationError::internal)?,
         feature_names: feature_names(&signature),
         classes: output_classes::to_wire(&output_classes::entries_to_store(&classes)),
         json_outputs,
@@ -120,8 +121,8 @@ pub(super) async fn own_classes(
     options: Option<LiveOptions>,
 ) -> Result<Vec<OutputClasses>, Status> {
     let prepare = move |folder: &Path| {
-        options.map(|options| options.write_to(folder)).transpose().map_err(internal)?;
-        remove_option(folder, OptionKey::OutputMap).map_err(internal)
+        options.map(|options| options.write_to(folder)).transpose().map_err(OperationError::internal)?;
+        remove_option(folder, OptionKey::OutputMap).map_err(OperationError::internal)
     };
     let check_kind = pushed_kind::checker(settings, caller.code);
     Ok(push::inspect(node, model, file, settings, check_kind, prepare).await?.classes)
@@ -154,17 +155,13 @@ pub(super) async fn own_names(
     file: PathBuf,
     settings: VersionSettings,
 ) -> Result<Vec<String>, Status> {
-    let prepare = |folder: &Path| remove_samples_and_columns(folder).map_err(internal);
+    let prepare = |folder: &Path| remove_samples_and_columns(folder).map_err(OperationError::internal);
     let check_kind = pushed_kind::checker(settings, caller.code);
     match push::inspect(node, model, file, settings, check_kind, prepare).await {
         Ok(inspection) => Ok(feature_names(&inspection.signature)),
-        Err(status) if status.code() == Code::InvalidArgument => Ok(Vec::new()),
-        Err(status) => Err(status),
+        Err(OperationError::InvalidArgument(_)) => Ok(Vec::new()),
+        Err(error) => Err(error.into()),
     }
-}
-
-fn internal(error: impl std::fmt::Display) -> Status {
-    Status::internal(error.to_string())
 }
 
 fn remove_samples_and_columns(folder: &Path) -> io::Result<()> {

@@ -13,6 +13,7 @@ use tonic::Status;
 
 use super::{audited, pushed_kind};
 use crate::caller::Caller;
+use crate::error::OperationError;
 use crate::node::Node;
 use crate::releases::push::{PushMetadata, add_version, supported_level};
 use crate::servers::admin::{invalid, request_id};
@@ -30,7 +31,10 @@ pub(crate) async fn push(
 
     match Box::pin(add_version(&node, &caller, announced, upload, check_kind)).await {
         Ok(pushed) => Ok(pushed),
-        Err(status) => Err(audited::advise_at_limit(running, model.as_str(), status).await),
+        Err(error @ OperationError::Propose(_)) => {
+            Err(audited::advise_at_limit(running, model.as_str(), error.into()).await)
+        }
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -2,9 +2,8 @@
 
 use starling_domain::models::{DeviceKind, InstanceMode, VersionSettings};
 use starling_engine::bundle::ModelKind;
-use tonic::Status;
 
-use crate::servers::admin::invalid;
+use crate::error::OperationError;
 use crate::servers::auth::code_permission::CodePermission;
 
 /// Refuses the model if the caller may not push its kind, or if a setting does not apply to it.
@@ -14,19 +13,19 @@ pub(super) fn check(
     kind: &ModelKind,
     settings: &VersionSettings,
     code_permission: CodePermission,
-) -> Result<(), Status> {
+) -> Result<(), OperationError> {
     let runs_python = kind.needs_python();
     if runs_python {
         code_permission.map_err(|reason| {
             let refusal = "cannot push a Python model, whose code can do whatever the node's user can";
             let advice = "With --compile (`compile=True` in the Python client), a model that compiles is pushed without code";
-            Status::permission_denied(format!("{refusal}: {reason}. {advice}"))
+            OperationError::PermissionDenied(format!("{refusal}: {reason}. {advice}"))
         })?;
     }
 
     let accepts_memory_limit = runs_python || *kind == ModelKind::Trees;
     if !accepts_memory_limit && settings.max_memory_bytes.is_some() {
-        return Err(invalid(
+        return Err(OperationError::invalid(
             "maxMemory (--max-memory) is for Python models, and this is not one; leave it out",
         ));
     }
@@ -41,12 +40,12 @@ pub(super) fn check(
 pub(super) fn checker(
     settings: VersionSettings,
     code_permission: CodePermission,
-) -> impl Fn(&ModelKind) -> Result<(), Status> + Send + 'static {
+) -> impl Fn(&ModelKind) -> Result<(), OperationError> + Send + 'static {
     move |kind: &ModelKind| check(kind, &settings, code_permission)
 }
 
 /// A remote version forwards its requests to an external service, so settings for running a model do not apply.
-fn refuse_local_settings(settings: &VersionSettings) -> Result<(), Status> {
+fn refuse_local_settings(settings: &VersionSettings) -> Result<(), OperationError> {
     let local_only_settings = [
         ("instances", settings.instances > 0),
         ("threads", settings.threads > 0),
@@ -55,7 +54,7 @@ fn refuse_local_settings(settings: &VersionSettings) -> Result<(), Status> {
         ("device", settings.device == DeviceKind::Gpu),
     ];
     match local_only_settings.into_iter().find(|(_, is_set)| *is_set) {
-        Some((name, _)) => Err(invalid(format!(
+        Some((name, _)) => Err(OperationError::invalid(format!(
             "{name} is for models that run on the nodes; the service of a remote version has `concurrency`"
         ))),
         None => Ok(()),
@@ -64,7 +63,7 @@ fn refuse_local_settings(settings: &VersionSettings) -> Result<(), Status> {
 
 #[cfg(test)]
 mod tests {
-    use tonic::Code;
+    use tonic::{Code, Status};
 
     use super::*;
     use crate::servers::auth::code_permission::CodeForbidden;
@@ -93,7 +92,7 @@ mod tests {
             ),
             (ModelKind::Python, plain, nobody, Some((Code::PermissionDenied, "the node's own user"))),
         ] {
-            let refused = check(&kind, &settings, code).err();
+            let refused = check(&kind, &settings, code).err().map(Status::from);
             let found = refused.as_ref().map(|status| (status.code(), status.message()));
             let is_expected = match (found, expected) {
                 (Some((code, message)), Some((wanted, words))) => code == wanted && message.contains(words),
