@@ -4,6 +4,7 @@ use starling_domain::Signature;
 use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::models::{NameFinder, TensorSpec};
 use starling_domain::rollouts::{difference_at, newly_required};
+use starling_strings::shorten;
 use starling_tensors::names::are_same_name;
 
 /// Maximum number of differences that are described in full.
@@ -82,10 +83,7 @@ fn between(kind: &str, old: &[TensorSpec], new: &[TensorSpec]) -> Vec<String> {
 }
 
 fn name(spec: &TensorSpec) -> String {
-    match spec.name.char_indices().nth(NAME_CHARACTERS_MAX) {
-        None => format!("'{}'", spec.name),
-        Some((end, _)) => format!("'{}…'", &spec.name[..end]),
-    }
+    format!("'{}'", shorten(&spec.name, NAME_CHARACTERS_MAX))
 }
 
 /// Formats type and shape, such as `FP32 [-1,4]`.

@@ -4,6 +4,7 @@
 use std::fmt::Write as _;
 
 use serde_json::Value;
+use starling_strings::shell_word;
 
 use super::Example;
 
@@ -119,8 +120,8 @@ impl Snippets {
 
     /// Snippets that get the request from `starling describe --example` instead of containing it.
     fn with_file(example: &Example<'_>, target: &SnippetTarget<'_>) -> Self {
-        let model = shell_quote(target.model);
-        let (described, version_flag) = match target.version.map(shell_quote) {
+        let model = shell_word(target.model);
+        let (described, version_flag) = match target.version.map(shell_word) {
             Some(version) => (format!("version {model} {version}"), format!(" --version {version}")),
             None => (format!("model {model}"), String::new()),
         };
@@ -167,7 +168,7 @@ impl SnippetTarget<'_> {
         // curl ignores the variable if it is empty, and then trusts the authorities of the system.
         let authority = if self.has_tls() { "CURL_CA_BUNDLE=\"$STARLING_CA\" " } else { "" };
         let token = if self.needs_token { " -H \"Authorization: Bearer $STARLING_TOKEN\"" } else { "" };
-        format!("{authority}curl {}{token}", shell_quote(url))
+        format!("{authority}curl {}{token}", shell_word(url))
     }
 
     fn client(&self, row: &str) -> String {
@@ -253,13 +254,4 @@ fn string(text: &str) -> String {
         }
     }
     written + "\""
-}
-
-/// Quotes a word for the shell, if that is needed.
-fn shell_quote(text: &str) -> String {
-    if text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.:/+".contains(letter)) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
 }

@@ -8,6 +8,7 @@ use starling_engine::outputs::output_classes::for_output;
 use starling_engine::outputs::output_ref::{
     Element, OutputRef, are_numbered, by_class, is_same_class, listed, position_of, value_of,
 };
+use starling_strings::shell_word;
 
 use super::LiveOptions;
 use super::option_keys::OptionKey;
@@ -168,7 +169,7 @@ fn as_flags(map: &Value) -> String {
     let flag = |(name, entry): (&String, &Value)| {
         let data_type =
             entry.get("type").and_then(Value::as_str).map(|name| format!(":{name}")).unwrap_or_default();
-        format!("--map-output '{}'", format!("{name}={}{data_type}", source_of(entry)).replace('\'', r"'\''"))
+        format!("--map-output {}", shell_word(&format!("{name}={}{data_type}", source_of(entry))))
     };
     Vec::from_iter(map.as_object().into_iter().flatten().map(flag)).join(" ")
 }
