@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use starling_domain::models::DataType;
 use starling_proto::admin::RequestSchemaResponse;
 use starling_proto::admin::request_schema_response::{Field, Matrix, TensorType};
+use strum::VariantArray;
 
 use super::*;
 
@@ -123,7 +124,7 @@ impl Case {
         let mut cells = vec![Vec::new(); rows];
         let mut tensors = Vec::new();
         for name in ["age", "a \"b\"", "größe", "x", "y"].into_iter().take(1 + random.below(5)) {
-            let data_type = random.pick(&DataType::ALL);
+            let data_type = random.pick(DataType::VARIANTS);
             // The shape in the signature, and that in which a row's value is written.
             let shapes: [(&[i64], &[i64]); 6] = [
                 (&[-1], &[]),
@@ -282,7 +283,8 @@ fn a_damaged_body_is_refused_or_read_as_serde_json_reads_it() {
             for dialect in [Dialect::Predict, Dialect::Mlflow, Dialect::CommandLine] {
                 let Ok(found) = read(&body, &case.schema, dialect) else { continue };
                 for (_, datatype, shape, raw) in tensors(found.request) {
-                    let data_type = DataType::ALL.into_iter().find(|known| known.name() == datatype).unwrap();
+                    let data_type =
+                        DataType::VARIANTS.iter().copied().find(|known| known.name() == datatype).unwrap();
                     let elements = shape.iter().product::<i64>() as usize;
                     assert!(
                         data_type.element_bytes().is_none_or(|size| raw.len() == elements * size),

@@ -186,6 +186,7 @@ pub(super) fn artifact_status(error: &ArtifactError) -> Status {
 #[cfg(test)]
 mod tests {
     use starling_engine::error::Overload;
+    use strum::VariantArray;
 
     use super::*;
 
@@ -236,7 +237,7 @@ mod tests {
 
     #[test]
     fn every_refusal_by_an_overloaded_node_has_a_retry_delay() {
-        for reason in Overload::ALL {
+        for &reason in Overload::VARIANTS {
             let error = overloaded(reason);
             let status = infer_status(&error);
             assert_eq!(status.code(), Code::ResourceExhausted, "{reason:?}");

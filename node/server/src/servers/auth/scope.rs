@@ -12,6 +12,7 @@ use starling_monitoring::alerts::{self, Alert, ObjectRef, Signal, Silence, Unit}
 use starling_resources::document::spec;
 use starling_resources::tokens::Token;
 use starling_resources::{Kind, Subject};
+use strum::VariantArray;
 
 use super::auth_context::ModelPatterns;
 
@@ -291,7 +292,8 @@ impl<'a> Scope<'a> {
         if let Some(alert) = alert.and_then(|name| self.current_view(Alert::NAME, name)) {
             return alert.for_detail(about, "") > Access::Nothing;
         }
-        let is_data = Signal::ALL.iter().any(|known| known.is_model_data() && Some(known.name()) == signal);
+        let is_data =
+            Signal::VARIANTS.iter().any(|known| known.is_model_data() && Some(known.name()) == signal);
         self.for_object(about) >= if is_data { Access::All } else { Access::NamesAndNumbers }
     }
 }

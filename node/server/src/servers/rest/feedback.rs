@@ -154,6 +154,8 @@ fn status_of(verdict: Disposition) -> StatusCode {
 
 #[cfg(test)]
 mod tests {
+    use strum::VariantArray;
+
     use super::*;
 
     #[test]
@@ -177,7 +179,7 @@ mod tests {
     #[test]
     fn a_verdict_on_a_single_item_maps_to_a_status_code() {
         let statuses: Vec<u16> =
-            Disposition::ALL.iter().map(|verdict| status_of(*verdict).as_u16()).collect();
+            Disposition::VARIANTS.iter().map(|verdict| status_of(*verdict).as_u16()).collect();
         assert_eq!(statuses, [200, 202, 200, 200, 200, 410, 400, 404, 400]);
     }
 }
