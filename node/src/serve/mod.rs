@@ -21,10 +21,11 @@ use std::time::Duration;
 use listen::Listeners;
 use runtime_setup::{LoadedRuntime, load};
 use starling_api::process::{exit, scratch};
+use starling_engine::EngineContext;
 use starling_engine::onnx::text_locale;
 use starling_raft::cluster_node::make_data_dir;
 use starling_server::config::{ServeArgs, Settings};
-use starling_server::telemetry::{self, Exporter, Gpus};
+use starling_server::telemetry::{self, Exporter, GpuInventory, Gpus};
 use starling_server::{data_plane, servers};
 use tls::NodeTls;
 
@@ -167,6 +168,19 @@ fn start(args: ServeArgs) -> Result<ExitAction, StartupError> {
         None => {}
     }
 
+    let gpus = GpuInventory { used: used_gpus, nvml: gpus.ok() };
+    run_node(settings, listeners, tls, onnx, gpus, exporter)
+}
+
+/// Starts the runtimes, and blocks until the node has stopped and they are shut down.
+fn run_node(
+    settings: Settings,
+    listeners: Listeners,
+    tls: NodeTls,
+    onnx: EngineContext,
+    gpus: GpuInventory,
+    exporter: Exporter,
+) -> Result<ExitAction, StartupError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(CONTROL_THREADS)
         .thread_name("control")
@@ -188,7 +202,7 @@ fn start(args: ServeArgs) -> Result<ExitAction, StartupError> {
         listeners,
         tls,
         onnx,
-        telemetry::GpuInventory { used: used_gpus, nvml: gpus.ok() },
+        gpus,
         large_messages.handle().clone(),
         exporter,
     ));

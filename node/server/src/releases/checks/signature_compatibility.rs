@@ -12,8 +12,10 @@ use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::models::TrafficLoss;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::{conflict_at, first_conflict, first_difference, with_open_classes};
-use starling_domain::routes::shadows::{Agreement, Comparison};
-use starling_domain::{Command, FeatureLevel, Model, RolloutCommand, Route, RouteCommand, State, Version};
+use starling_domain::routes::shadows::{Agreement, Comparison, Shadow};
+use starling_domain::{
+    Command, FeatureLevel, Model, ModelName, RolloutCommand, Route, RouteCommand, State, Version,
+};
 use starling_serving::request_schema::RequestSchema;
 
 use super::consumers;
@@ -95,39 +97,50 @@ pub(crate) async fn check(
             Ok(joined(joined(change, consumer_notice), embedding_mix::warning(weighted_versions)))
         }
         RouteCommand::Configure { model, shadows: Some(shadows), .. } => {
-            let known = state.models.get(model.as_str()).zip(state.routes.get(model.as_str()));
-            let Some((model, route)) = known else { return Ok(String::new()) };
-            let Some(live) = live(model, route) else { return Ok(String::new()) };
-
-            let schema = RequestSchema::from_state(&state, model, None);
-            let mut changes = Vec::new();
-            let mut notice = String::new();
-            for (index, shadow) in shadows.iter().enumerate() {
-                let Some(version) = model.version(&shadow.version) else { continue };
-                let path = format!("shadows[{index}]");
-                require_substitutable(live, version, level)
-                    .map_err(|error| error.at(&format!("{path}.version")))?;
-                require_outputs(live, Some(&**version), &shadow.comparison)
-                    .map_err(|error| error.at(&format!("{path}.comparison.outputs")))?;
-                changes.push(CallerChanges::between(&schema, live, version));
-                notice = joined(notice, cutover::warning(running, &state, model, live, version, preview));
-            }
-
-            if changes.iter().all(CallerChanges::is_empty) {
-                return Ok(notice);
-            }
-
-            // A shadow harms no caller, so the counts serve only a warning.
-            let recent =
-                recent_fields::gather(running, model.name.as_str(), timeout).await.unwrap_or_default();
-            let obstacle = changes.iter().find_map(|changes| changes.obstacle(&recent));
-            Ok(joined(
-                notice,
-                obstacle.map(|it| format!("{it}; as a shadow it can be compared only on the other requests")),
-            ))
+            check_shadows(running, &state, model, shadows, level, timeout, preview).await
         }
         _ => Ok(String::new()),
     }
+}
+
+/// Refuses a shadow that does not accept the requests of the live version, or cannot be compared with it.
+async fn check_shadows(
+    running: &RunningNode,
+    state: &State,
+    model: &ModelName,
+    shadows: &[Shadow<VersionRef>],
+    level: FeatureLevel,
+    timeout: Duration,
+    preview: Preview,
+) -> Result<String, OperationError> {
+    let known = state.models.get(model.as_str()).zip(state.routes.get(model.as_str()));
+    let Some((model, route)) = known else { return Ok(String::new()) };
+    let Some(live) = live(model, route) else { return Ok(String::new()) };
+
+    let schema = RequestSchema::from_state(state, model, None);
+    let mut changes = Vec::new();
+    let mut notice = String::new();
+    for (index, shadow) in shadows.iter().enumerate() {
+        let Some(version) = model.version(&shadow.version) else { continue };
+        let path = format!("shadows[{index}]");
+        require_substitutable(live, version, level).map_err(|error| error.at(&format!("{path}.version")))?;
+        require_outputs(live, Some(&**version), &shadow.comparison)
+            .map_err(|error| error.at(&format!("{path}.comparison.outputs")))?;
+        changes.push(CallerChanges::between(&schema, live, version));
+        notice = joined(notice, cutover::warning(running, state, model, live, version, preview));
+    }
+
+    if changes.iter().all(CallerChanges::is_empty) {
+        return Ok(notice);
+    }
+
+    // A shadow harms no caller, so the counts serve only a warning.
+    let recent = recent_fields::gather(running, model.name.as_str(), timeout).await.unwrap_or_default();
+    let obstacle = changes.iter().find_map(|changes| changes.obstacle(&recent));
+    Ok(joined(
+        notice,
+        obstacle.map(|it| format!("{it}; as a shadow it can be compared only on the other requests")),
+    ))
 }
 
 /// Refuses a split between versions with different inputs unless the recent requests suit all of them. Unlike a
