@@ -9,7 +9,7 @@ use starling_domain::{
 };
 use starling_resources::tokens::Role;
 
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::servers::auth::auth_context::ModelPatterns;
 use crate::servers::auth::code_permission::CodePermission;
 
@@ -29,11 +29,7 @@ pub(crate) struct Caller {
 }
 
 /// Checks that the caller's token covers the command's model. For resources, `resource_permissions.rs` does so.
-pub(crate) fn check_access(
-    models: &ModelPatterns,
-    state: &State,
-    command: &Command,
-) -> Result<(), OperationError> {
+pub(crate) fn check_access(models: &ModelPatterns, state: &State, command: &Command) -> Result<()> {
     if models.are_all() || matches!(command, Command::Resource(_)) {
         return Ok(());
     }
@@ -47,11 +43,7 @@ pub(crate) fn check_access(
 }
 
 /// Returns the only model that a command changes; empty if it concerns no single model.
-fn model_of<'a>(
-    command: &'a Command,
-    state: &'a State,
-    models: &ModelPatterns,
-) -> Result<&'a str, OperationError> {
+fn model_of<'a>(command: &'a Command, state: &'a State, models: &ModelPatterns) -> Result<&'a str> {
     use ModelCommand::{
         DeleteModel, DeleteVersion, MarkFailed, MarkReady, Recall, RegisterVersion, SetClasses, SetMemory,
         SetOrigin, SetPlacement, SetSize,
@@ -97,7 +89,7 @@ pub(crate) fn find_rollout<'a>(
     state: &'a State,
     name: &str,
     models: &ModelPatterns,
-) -> Result<&'a Arc<Rollout>, OperationError> {
+) -> Result<&'a Arc<Rollout>> {
     let rollout = state.rollouts.get(name).filter(|rollout| models.have(rollout.spec.model.as_str()));
     rollout.ok_or_else(|| unknown_rollout(name))
 }
@@ -110,11 +102,7 @@ pub(crate) fn unknown_rollout(name: &str) -> OperationError {
 }
 
 /// Refuses to start a rollout under the name of one whose model is outside `models`, because it would replace that one.
-pub(crate) fn check_name_is_free(
-    state: &State,
-    name: &str,
-    models: &ModelPatterns,
-) -> Result<(), OperationError> {
+pub(crate) fn check_name_is_free(state: &State, name: &str, models: &ModelPatterns) -> Result<()> {
     if state.rollouts.get(name).is_some() && find_rollout(state, name, models).is_err() {
         return Err(OperationError::AlreadyExists(format!(
             "the name '{name}' is taken by a rollout of a model that you may not access; choose another name"

@@ -8,6 +8,8 @@ use starling_raft::consensus::{ProposeError, ReadError};
 
 use crate::node::Starting;
 
+pub(crate) type Result<T, E = OperationError> = std::result::Result<T, E>;
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OperationError {
     #[error("{0}")]

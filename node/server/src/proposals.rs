@@ -5,7 +5,7 @@ use starling_proto::admin::WriteResponse;
 use uuid::Uuid;
 
 use crate::caller::{Caller, check_access};
-use crate::error::OperationError;
+use crate::error::Result;
 use crate::node::Node;
 
 /// A command with its request id. A retry with the same id gets the first response.
@@ -28,11 +28,7 @@ impl From<Command> for AdminWrite {
 }
 
 /// Proposes a command, and waits for the decision.
-pub(crate) async fn submit(
-    node: &Node,
-    caller: &Caller,
-    write: AdminWrite,
-) -> Result<Accepted, OperationError> {
+pub(crate) async fn submit(node: &Node, caller: &Caller, write: AdminWrite) -> Result<Accepted> {
     let AdminWrite { request_id, command, .. } = write;
     let consensus = &node.running()?.consensus;
     check_access(&caller.models, &consensus.applied().state, &command)?;

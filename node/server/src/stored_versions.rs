@@ -11,10 +11,10 @@ use starling_engine::devices::Device;
 use starling_engine::remote::{REMOTE_FILE, RemoteLink};
 use starling_serving::request_schema::declared;
 
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::node::Node;
 
-pub(crate) fn named<'a>(state: &'a State, name: &str) -> Result<&'a Arc<Model>, OperationError> {
+pub(crate) fn named<'a>(state: &'a State, name: &str) -> Result<&'a Arc<Model>> {
     let missing = || {
         OperationError::NotFound(format!(
             "model '{name}' is not found; `starling get models` lists the models"
@@ -24,11 +24,7 @@ pub(crate) fn named<'a>(state: &'a State, name: &str) -> Result<&'a Arc<Model>, 
 }
 
 /// Finds a version by its label or ordinal. An empty `wanted` selects the stable version.
-pub(crate) fn version_of(
-    state: &State,
-    model: &Arc<Model>,
-    wanted: &str,
-) -> Result<Arc<Version>, OperationError> {
+pub(crate) fn version_of(state: &State, model: &Arc<Model>, wanted: &str) -> Result<Arc<Version>> {
     let found = match wanted {
         "" => state.stable_version(model),
         wanted => model.version(&wanted.parse::<VersionRef>().map_err(OperationError::invalid)?).cloned(),
@@ -37,7 +33,7 @@ pub(crate) fn version_of(
 }
 
 /// Returns the file or folder of a version on this node, and fetches it first if needed.
-pub(crate) async fn local_model(node: &Node, version: &Version) -> Result<PathBuf, OperationError> {
+pub(crate) async fn local_model(node: &Node, version: &Version) -> Result<PathBuf> {
     let artifacts = node.running()?.artifacts.clone();
     let digest = version.digest;
     let file = artifacts.ensure_local(digest, version.size_bytes, node.settings.load_timeout).await?;

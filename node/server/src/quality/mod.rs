@@ -22,7 +22,7 @@ use starling_proto::peer::node_report::MeasuredQuality;
 use starling_proto::peer::{MeasureQualityRequest, NodeReport};
 use tonic::Code;
 
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::node::{Node, RunningNode};
 use crate::{other_nodes, stored_versions};
 
@@ -70,7 +70,7 @@ pub(crate) async fn measure_for_test(
     condition: &AlertCondition,
     may_access: impl Fn(&str) -> bool,
     reports: &mut [NodeReport],
-) -> Result<(), OperationError> {
+) -> Result<()> {
     if condition.signal.is_drift() {
         let running = node.running()?;
         let is_wanted = |name: &str| may_access(name) && condition.covers_model(name);
@@ -102,7 +102,7 @@ pub(crate) async fn measure_for_test(
 }
 
 /// Answers a user's `Quality` call, with default settings if they apply to the model.
-pub(crate) async fn report(node: &Node, request: QualityRequest) -> Result<QualityResponse, OperationError> {
+pub(crate) async fn report(node: &Node, request: QualityRequest) -> Result<QualityResponse> {
     let state = recent_state(node.running()?).await;
     let Some(default) = Quality::default_for_report(&state, &request.model) else {
         return measure(node, &state, request, Confidence::Report).await;
@@ -120,7 +120,7 @@ async fn measure(
     state: &State,
     request: QualityRequest,
     confidence: Confidence,
-) -> Result<QualityResponse, OperationError> {
+) -> Result<QualityResponse> {
     let running = node.running()?;
     let quality = quality_of(state, &request.model)?;
     let Some(address) = quality.unreadable_address(&locations(node)) else {
@@ -150,10 +150,7 @@ async fn measure(
 }
 
 /// Measures for another node. `PermissionDenied` means that this node may not read the label table.
-pub(crate) async fn measure_here(
-    node: &Node,
-    request: MeasureQualityRequest,
-) -> Result<QualityResponse, OperationError> {
+pub(crate) async fn measure_here(node: &Node, request: MeasureQualityRequest) -> Result<QualityResponse> {
     let confidence = if request.for_alerts { Confidence::Alerts } else { Confidence::Report };
     let request = request.request.unwrap_or_default();
     let state = recent_state(node.running()?).await;
@@ -166,12 +163,7 @@ pub(crate) async fn measure_here(
 
 /// Refuses a `Quality` document that does not fit its model, or whose label table no node may read. A dry run
 /// checks only the table, because the other documents of the same manifest have not been applied.
-pub(crate) async fn check(
-    node: &Node,
-    model: &str,
-    document: &str,
-    is_dry_run: bool,
-) -> Result<(), OperationError> {
+pub(crate) async fn check(node: &Node, model: &str, document: &str, is_dry_run: bool) -> Result<()> {
     let mut document: serde_json::Value = serde_json::from_str(document).map_err(OperationError::invalid)?;
     let quality: Quality =
         serde_json::from_value(document["spec"].take()).map_err(OperationError::invalid)?;
@@ -214,7 +206,7 @@ async fn recent_state(running: &RunningNode) -> Arc<State> {
     applied.map_or_else(|_| running.consensus.applied().state, |applied| applied.state)
 }
 
-fn quality_of(state: &State, model: &str) -> Result<Quality, OperationError> {
+fn quality_of(state: &State, model: &str) -> Result<Quality> {
     stored_versions::named(state, model)?;
     Quality::measurable_settings(state, model).map_err(operation_error)
 }
@@ -237,7 +229,7 @@ async fn measure_with(
     quality: &Quality,
     mut request: QualityRequest,
     confidence: Confidence,
-) -> Result<QualityResponse, OperationError> {
+) -> Result<QualityResponse> {
     let model = stored_versions::named(state, &request.model)?;
     let versions = request.versions.iter().map(|wanted| stored_versions::version_of(state, model, wanted));
     let versions = versions.collect::<Result<Vec<_>, _>>()?;

@@ -29,7 +29,7 @@ use uuid::Uuid;
 
 use super::checks::signature_compatibility::live;
 use crate::caller::Caller;
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::node::{Node, RunningNode};
 
 /// What the caller has announced about the file, after validation.
@@ -79,8 +79,8 @@ pub(crate) async fn add_version(
     caller: &Caller,
     announced: PushMetadata,
     mut upload: Upload,
-    check_kind: impl Fn(&ModelKind) -> Result<(), OperationError> + Send + 'static,
-) -> Result<PushVersionResponse, OperationError> {
+    check_kind: impl Fn(&ModelKind) -> Result<()> + Send + 'static,
+) -> Result<PushVersionResponse> {
     let running = node.running()?;
     let file = upload.flushed_path().await?;
     let Inspection {
@@ -246,7 +246,7 @@ async fn replace_failed(
     caller: &Caller,
     announced: &PushMetadata,
     digest: ArtifactDigest,
-) -> Result<Option<String>, OperationError> {
+) -> Result<Option<String>> {
     let Some(label) = &announced.label else { return Ok(None) };
     let consensus = &running.consensus;
     let applied = consensus.linearize(caller.timeout).await?;
@@ -287,8 +287,8 @@ pub(crate) async fn inspect_upload(
     node: &Node,
     announced: &PushMetadata,
     file: PathBuf,
-    check_kind: impl Fn(&ModelKind) -> Result<(), OperationError> + Send + 'static,
-) -> Result<Inspection, OperationError> {
+    check_kind: impl Fn(&ModelKind) -> Result<()> + Send + 'static,
+) -> Result<Inspection> {
     let state = node.running()?.consensus.applied().state;
     let level = supported_level(&state);
     let forms = announced.predecessor(&state).map(OutputForms::from_version).unwrap_or_default();
@@ -319,13 +319,13 @@ pub(crate) async fn inspect(
     model: &str,
     file: PathBuf,
     settings: VersionSettings,
-    check_kind: impl Fn(&ModelKind) -> Result<(), OperationError> + Send + 'static,
-    prepare: impl FnOnce(&Path) -> Result<(), OperationError> + Send + 'static,
-) -> Result<Inspection, OperationError> {
+    check_kind: impl Fn(&ModelKind) -> Result<()> + Send + 'static,
+    prepare: impl FnOnce(&Path) -> Result<()> + Send + 'static,
+) -> Result<Inspection> {
     inspect_in(runtime_for(node, model)?, node, file, settings, check_kind, prepare).await
 }
 
-fn runtime_for(node: &Node, model: &str) -> Result<EngineContext, OperationError> {
+fn runtime_for(node: &Node, model: &str) -> Result<EngineContext> {
     let state = node.running()?.consensus.applied().state;
     let runtime = node.onnx.clone().for_cluster_at(supported_level(&state));
     Ok(runtime.for_model(Some(model)).with_env(declared::env(&state, model)))
@@ -336,9 +336,9 @@ async fn inspect_in(
     node: &Node,
     file: PathBuf,
     settings: VersionSettings,
-    check_kind: impl Fn(&ModelKind) -> Result<(), OperationError> + Send + 'static,
-    prepare: impl FnOnce(&Path) -> Result<(), OperationError> + Send + 'static,
-) -> Result<Inspection, OperationError> {
+    check_kind: impl Fn(&ModelKind) -> Result<()> + Send + 'static,
+    prepare: impl FnOnce(&Path) -> Result<()> + Send + 'static,
+) -> Result<Inspection> {
     let artifacts = node.running()?.artifacts.clone();
     let inspected = tokio::task::spawn_blocking(move || {
         inspect_unpacked(&onnx, &artifacts, &file, &settings, check_kind, prepare)
@@ -358,9 +358,9 @@ fn inspect_unpacked(
     artifacts: &ArtifactStore,
     file: &Path,
     settings: &VersionSettings,
-    check_kind: impl Fn(&ModelKind) -> Result<(), OperationError>,
-    prepare: impl FnOnce(&Path) -> Result<(), OperationError>,
-) -> Result<Inspection, OperationError> {
+    check_kind: impl Fn(&ModelKind) -> Result<()>,
+    prepare: impl FnOnce(&Path) -> Result<()>,
+) -> Result<Inspection> {
     let refused = |reason: &dyn Display| {
         OperationError::InvalidArgument(format!("not a model that can be served: {reason}"))
     };
@@ -402,7 +402,7 @@ async fn register(
     caller: &Caller,
     announced: PushMetadata,
     contents: Contents,
-) -> Result<PushVersionResponse, OperationError> {
+) -> Result<PushVersionResponse> {
     let Contents {
         digest,
         size_bytes,

@@ -20,7 +20,7 @@ use starling_serving::request_schema::declared;
 
 use super::downstream;
 use super::stream_schemas::versions_to_check;
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::node::RunningNode;
 
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ pub(crate) fn check_rollout(
     running: &RunningNode,
     state: &State,
     command: &Command,
-) -> Result<Option<String>, OperationError> {
+) -> Result<Option<String>> {
     let Some((model, versions)) = versions_to_check(state, command) else { return Ok(None) };
     // The first version is the one that has the traffic now.
     let mut findings = find(running, state, model, versions[0], &versions[1..]);

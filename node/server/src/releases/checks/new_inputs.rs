@@ -16,7 +16,7 @@ use starling_serving::request_schema::{Presence, RequestSchema};
 use super::recent_fields::{self, ClusterFieldCounts, WINDOW_TEXT};
 use super::signature_compatibility::require_one_column_order;
 use crate::caller::Caller;
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::node::RunningNode;
 
 /// Maximum number of fields that a message names.
@@ -138,7 +138,7 @@ pub(crate) async fn check_rollout(
     state: &State,
     command: &Command,
     timeout: Duration,
-) -> Result<(), OperationError> {
+) -> Result<()> {
     let Some(plan) = Plan::from_command(state, command) else {
         return Ok(());
     };
@@ -271,11 +271,7 @@ impl<'a> Plan<'a> {
 
 /// A request field is accepted while some version takes it, even if the live version ignores it. Refuses to delete the
 /// last such version while callers still send the field, because their requests would start to fail.
-pub(crate) async fn check_deletion(
-    running: &RunningNode,
-    caller: &Caller,
-    command: &Command,
-) -> Result<(), OperationError> {
+pub(crate) async fn check_deletion(running: &RunningNode, caller: &Caller, command: &Command) -> Result<()> {
     let Command::Model(ModelCommand::DeleteVersion { model, version }) = command else { return Ok(()) };
 
     caller.models.check(model.as_str())?;

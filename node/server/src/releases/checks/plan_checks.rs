@@ -12,15 +12,11 @@ use super::signature_compatibility::{
     require_one_embedding, require_outputs, require_successor, split_versions,
 };
 use super::soundness::validate_plan;
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::node::Node;
 use crate::stored_versions;
 
-pub(crate) fn check(
-    state: &State,
-    name: &RolloutName,
-    spec: &RolloutSpec<VersionRef>,
-) -> Result<(), OperationError> {
+pub(crate) fn check(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>) -> Result<()> {
     let at = |path: &str, error: OperationError| error.at(&format!("rollout '{name}': {path}"));
     let unknown =
         |path: &str, rejection: Rejection| at(path, OperationError::NotFound(rejection.to_string()));
@@ -77,11 +73,7 @@ pub(crate) fn check(
 }
 
 /// Checks that the quality gates of a new rollout can reach a verdict. Skipped when a manifest is applied again.
-pub(crate) fn check_new(
-    state: &State,
-    name: &RolloutName,
-    spec: &RolloutSpec<VersionRef>,
-) -> Result<(), OperationError> {
+pub(crate) fn check_new(state: &State, name: &RolloutName, spec: &RolloutSpec<VersionRef>) -> Result<()> {
     let model = spec.model.as_str();
     let (Some(model), Some(quality)) = (state.models.get(model), Quality::from_model(state, model)) else {
         return Ok(());
@@ -100,7 +92,7 @@ pub(crate) async fn check_services(
     state: &State,
     name: &RolloutName,
     spec: &RolloutSpec<VersionRef>,
-) -> Result<(), OperationError> {
+) -> Result<()> {
     let model = state
         .models
         .get(spec.model.as_str())

@@ -7,7 +7,7 @@ use starling_proto::peer::{FieldCounts, RecentFieldsRequest, RecentFieldsRespons
 use starling_raft::test_speedup::speedup;
 use starling_serving::request_schema::recent_fields::RECENT_FIELDS_WINDOW;
 
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::node::RunningNode;
 use crate::other_nodes::{OtherNode, query_all};
 
@@ -53,7 +53,7 @@ pub(crate) async fn gather(
     running: &RunningNode,
     model: &str,
     timeout: Duration,
-) -> Result<ClusterFieldCounts, OperationError> {
+) -> Result<ClusterFieldCounts> {
     let (sums, silent) = gather_available(running, model, timeout).await;
     let healthy = running.peers.health().borrow().healthy.clone();
     if let Some(node) = silent.iter().find(|node| healthy.iter().any(|id| id.get() == node.node_id)) {

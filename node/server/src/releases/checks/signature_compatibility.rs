@@ -22,7 +22,7 @@ use super::consumers;
 use super::cutover::{self, Preview};
 use super::new_inputs::{CallerChanges, listed};
 use super::recent_fields::{self, WINDOW_TEXT};
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::node::RunningNode;
 
 const INCOMPATIBILITY_ADVICE: &str =
@@ -37,7 +37,7 @@ pub(crate) async fn check(
     force: bool,
     timeout: Duration,
     preview: Preview,
-) -> Result<String, OperationError> {
+) -> Result<String> {
     let Command::Route(command) = command else { return Ok(String::new()) };
 
     let state = running.consensus.applied().state;
@@ -112,7 +112,7 @@ async fn check_shadows(
     level: FeatureLevel,
     timeout: Duration,
     preview: Preview,
-) -> Result<String, OperationError> {
+) -> Result<String> {
     let known = state.models.get(model.as_str()).zip(state.routes.get(model.as_str()));
     let Some((model, route)) = known else { return Ok(String::new()) };
     let Some(live) = live(model, route) else { return Ok(String::new()) };
@@ -153,7 +153,7 @@ async fn require_ready_callers(
     live: &Version,
     versions: &[&Version],
     timeout: Duration,
-) -> Result<(), OperationError> {
+) -> Result<()> {
     // The rules of the first feature level are the strictest. Versions that pass them can share traffic without any
     // change to callers.
     if require_compatible(versions, FeatureLevel::default()).is_ok() {
@@ -235,7 +235,7 @@ pub(crate) fn require_one_embedding(
     model: &Model,
     versions: &[&Version],
     has_traffic: impl Fn(&Version) -> bool,
-) -> Result<(), OperationError> {
+) -> Result<()> {
     let (serving, new): (Vec<&Version>, Vec<&Version>) = versions.iter().partition(|it| has_traffic(it));
     let is_new = |label: &str| new.iter().any(|it| it.label.as_str() == label);
     let mixes = embedding_mix::find(serving.iter().chain(&new).copied());
@@ -299,7 +299,7 @@ fn weighted<'a>(model: &'a Model, weights: impl Iterator<Item = (&'a VersionRef,
 
 /// Refuses weights between versions that do not accept the same requests. A single version with the whole
 /// weight may differ from the previous one.
-fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<(), OperationError> {
+fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<()> {
     let Some((heaviest, others)) = versions.split_first() else { return Ok(()) };
     let first_refusal = |one: &Version, others: &[&Version]| {
         others.iter().find_map(|other| require_substitutable(one, other, level).err())
@@ -318,7 +318,7 @@ fn require_compatible(versions: &[&Version], level: FeatureLevel) -> Result<(), 
 }
 
 /// Refuses to split traffic between versions that would read a sent matrix in different orders.
-pub(super) fn require_one_column_order(versions: &[&Version]) -> Result<(), OperationError> {
+pub(super) fn require_one_column_order(versions: &[&Version]) -> Result<()> {
     let mut pairs = versions.iter().flat_map(|one| versions.iter().map(move |other| (one, other)));
     let Some((one, other)) = pairs.find(|(one, other)| one.reads_matrix_unlike(other)) else { return Ok(()) };
     Err(OperationError::FailedPrecondition(format!(
@@ -345,7 +345,7 @@ pub(crate) fn require_outputs(
     version: &Version,
     candidate: Option<&Version>,
     comparison: &Comparison,
-) -> Result<(), OperationError> {
+) -> Result<()> {
     let outputs: Vec<&str> = version.signature.outputs.iter().map(|output| output.name.as_str()).collect();
     let is_ignored = |name: &str| comparison.rule_for(name) == Agreement::Ignore;
     let is_candidate_output = |name: &str| {
@@ -370,11 +370,7 @@ pub(crate) fn require_outputs(
 
 /// Refuses a rollout between versions with different signatures. The state machine refuses it too, but cannot
 /// describe the difference.
-pub(crate) fn require_successor(
-    stable: &Version,
-    candidate: &Version,
-    level: FeatureLevel,
-) -> Result<(), OperationError> {
+pub(crate) fn require_successor(stable: &Version, candidate: &Version, level: FeatureLevel) -> Result<()> {
     let old = &stable.signature;
     let new = &candidate.signature;
     if conflict_at(level.max(FEATURE_LEVEL_MIN), stable, candidate).is_none() {
@@ -411,7 +407,7 @@ pub(crate) fn advice_on_outputs(old: &Version, new: &Version) -> &'static str {
     }
 }
 
-fn require_substitutable(one: &Version, other: &Version, level: FeatureLevel) -> Result<(), OperationError> {
+fn require_substitutable(one: &Version, other: &Version, level: FeatureLevel) -> Result<()> {
     // One version may accept more than the other. Then requests for the other are accepted by both.
     let conflicts = |old: &Version, new: &Version| conflict_at(level, old, new).is_some();
     if !conflicts(one, other) || !conflicts(other, one) {

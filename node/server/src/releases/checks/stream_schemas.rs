@@ -23,7 +23,7 @@ use starling_tensors::{bytes_elements, element_count};
 use tonic::Code;
 use uuid::Uuid;
 
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::node::Node;
 use crate::other_nodes;
 
@@ -54,11 +54,7 @@ fn routed_streams(state: &State) -> impl Iterator<Item = RoutedStream> + '_ {
 
 /// Refuses a command that would turn the predictions of a stream into dead letters. Returns warnings for the
 /// caller; empty if there are none. `timeout` is that of the whole call.
-pub(crate) async fn check(
-    node: &Node,
-    command: &Command,
-    timeout: Duration,
-) -> Result<String, OperationError> {
+pub(crate) async fn check(node: &Node, command: &Command, timeout: Duration) -> Result<String> {
     let state = node.running()?.consensus.applied().state;
     let Some((model, versions)) = versions_to_check(&state, command) else { return Ok(String::new()) };
 
@@ -175,7 +171,7 @@ async fn check_on_any_node(node: &Node, request: CheckStreamSchemasRequest) -> C
 pub(crate) async fn check_here(
     node: &Node,
     request: &CheckStreamSchemasRequest,
-) -> Result<CheckStreamSchemasResponse, OperationError> {
+) -> Result<CheckStreamSchemasResponse> {
     let state = node.running()?.consensus.applied().state;
     let unknown = || OperationError::NotFound("the job or a version is not known yet".to_owned());
     let stream = routed_streams(&state).find(|stream| stream.name == request.job);

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::rollback::{compare_with_callers, live_nodes, reports_on};
 use super::signature_compatibility::joined;
 use crate::caller::{Caller, check_access};
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::node::{Node, RunningNode};
 use crate::proposals::{AdminWrite, answer, submit};
 
@@ -34,11 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const OVERRIDE: &str = "`--allow-unavailable` moves the traffic anyway";
 
 /// Proposes a command once the versions that gain traffic by it can serve requests.
-pub(crate) async fn propose(
-    node: &Arc<Node>,
-    caller: &Caller,
-    write: AdminWrite,
-) -> Result<WriteResponse, OperationError> {
+pub(crate) async fn propose(node: &Arc<Node>, caller: &Caller, write: AdminWrite) -> Result<WriteResponse> {
     if !matches!(write.command, Command::Route(_) | Command::Rollout(_)) {
         return Ok(answer(&submit(node, caller, write).await?));
     }
@@ -85,7 +81,7 @@ async fn submit_when_loaded(
     caller: &Caller,
     mut write: AdminWrite,
     mut state: Arc<State>,
-) -> Result<Accepted, OperationError> {
+) -> Result<Accepted> {
     let running = node.running()?;
     let initial_state = Arc::clone(&state);
     let deadline = Instant::now() + node.settings.load_timeout;
@@ -182,7 +178,7 @@ async fn check_callers(
     caller: &Caller,
     state: &State,
     command: &Command,
-) -> Result<Option<String>, OperationError> {
+) -> Result<Option<String>> {
     // `new_inputs::check_rollout` checks these commands more strictly.
     if matches!(command, Command::Rollout(RolloutCommand::Start { .. } | RolloutCommand::SetArms { .. })) {
         return Ok(None);
@@ -215,7 +211,7 @@ async fn in_place(
     before: Arc<State>,
     model: Arc<Model>,
     awaited: Vec<Ordinal>,
-) -> Result<Accepted, OperationError> {
+) -> Result<Accepted> {
     let running = node.running()?;
     let name = model.name.as_str();
     let guards = Vec::from_iter(awaited.iter().map(|ordinal| running.inference.request_load(name, *ordinal)));
@@ -360,12 +356,7 @@ fn blocking_retired_version(state: &State, command: &Command) -> Option<(ModelNa
 }
 
 /// Makes a retired version ready again without loading it, so that a failure to load does not mark it as failed.
-async fn unretire(
-    node: &Node,
-    caller: &Caller,
-    model: ModelName,
-    ordinal: Ordinal,
-) -> Result<Arc<State>, OperationError> {
+async fn unretire(node: &Node, caller: &Caller, model: ModelName, ordinal: Ordinal) -> Result<Arc<State>> {
     let recall = ModelCommand::Recall { model: model.clone(), version: VersionRef::Ordinal(ordinal) };
     submit(node, caller, AdminWrite::from(Command::Model(recall))).await?;
     let ready = AdminWrite::from(Command::Model(ModelCommand::MarkReady { model, ordinal }));

@@ -3,7 +3,7 @@
 use starling_domain::models::{DeviceKind, InstanceMode, VersionSettings};
 use starling_engine::bundle::ModelKind;
 
-use crate::error::OperationError;
+use crate::error::{OperationError, Result};
 use crate::servers::auth::code_permission::CodePermission;
 
 /// Refuses the model if the caller may not push its kind, or if a setting does not apply to it.
@@ -13,7 +13,7 @@ pub(super) fn check(
     kind: &ModelKind,
     settings: &VersionSettings,
     code_permission: CodePermission,
-) -> Result<(), OperationError> {
+) -> Result<()> {
     let runs_python = kind.needs_python();
     if runs_python {
         code_permission.map_err(|reason| {
@@ -40,12 +40,12 @@ pub(super) fn check(
 pub(super) fn checker(
     settings: VersionSettings,
     code_permission: CodePermission,
-) -> impl Fn(&ModelKind) -> Result<(), OperationError> + Send + 'static {
+) -> impl Fn(&ModelKind) -> Result<()> + Send + 'static {
     move |kind: &ModelKind| check(kind, &settings, code_permission)
 }
 
 /// A remote version forwards its requests to an external service, so settings for running a model do not apply.
-fn refuse_local_settings(settings: &VersionSettings) -> Result<(), OperationError> {
+fn refuse_local_settings(settings: &VersionSettings) -> Result<()> {
     let local_only_settings = [
         ("instances", settings.instances > 0),
         ("threads", settings.threads > 0),
