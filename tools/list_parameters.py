@@ -13,7 +13,7 @@ from pathlib import Path
 
 from sklearn.base import BaseEstimator
 
-LIST = Path(__file__).resolve().parents[1] / "libs/engine/python/starling_runner/export/known_parameters.json"
+LIST = Path(__file__).resolve().parents[1] / "libs/engine/python/starling_runner/compiler/known_parameters.json"
 PACKAGES = ("sklearn", "category_encoders", "feature_engine")
 TREES = ("DecisionTree", "ExtraTree", "RandomForest", "ExtraTrees", "GradientBoosting")
 NOT_FOLLOWED = {

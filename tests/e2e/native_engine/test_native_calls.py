@@ -189,7 +189,7 @@ class Pushes(Case):
 
     @pytest.mark.long
     def test_an_export_that_fails_dies_hangs_or_is_corrupt_leaves_a_working_model(self):
-        in_export = "from starling_runner.export import plan_file\nplan_file.chunks_of = lambda plan: "
+        in_export = "from starling_runner.compiler import plan_file\nplan_file.chunks_of = lambda plan: "
         in_check = "import sklearn.utils.validation as checks\nusual = checks._num_samples\n"
         in_check += "checks._num_samples = lambda rows: usual(rows) if usual(rows) < 500 else "
         in_frame = "from starling_runner.serving.wire import Wire\nsend = Wire.send\n"

@@ -20,7 +20,7 @@ from sampling import sampled
 from sklearn import compose, decomposition, ensemble, linear_model, neighbors, pipeline, preprocessing
 from sklearn.base import clone
 from sklearn.feature_extraction.text import CountVectorizer
-from starling_runner.export.pattern import rewritten
+from starling_runner.compiler.pattern import rewritten
 
 pytestmark = [pytest.mark.long, pytest.mark.all_cases]
 

@@ -164,7 +164,7 @@ def plan_of(runs, order):
         return None
     if importlib.util.find_spec("numpy") is None:
         return {"prevented": "it calls no fitted model"}
-    from .export.export import advise, export
+    from .compiler.export import advise, export
 
     plan = export(runs, order["kind"], order["tracing"] == "compile") if order["compile"] else None
     if advises and (plan is None or "prevented" in plan):

@@ -13,7 +13,7 @@ from sklearn.ensemble import RandomForestRegressor
 from sklearn.impute import SimpleImputer
 from sklearn.naive_bayes import GaussianNB
 from sklearn.tree import DecisionTreeRegressor
-from starling_runner.export import columns, export, plan_file
+from starling_runner.compiler import columns, export, plan_file
 
 HAS_CATEGORICAL_TREES = "categorical_features" in inspect.signature(DecisionTreeRegressor).parameters
 

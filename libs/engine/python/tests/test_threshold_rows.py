@@ -11,10 +11,10 @@ import pandas as pd
 from sklearn.ensemble import HistGradientBoostingRegressor
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
-from starling_runner.export import export, threshold_rows
-from starling_runner.export.inputs import Inputs
-from starling_runner.export.own_code import OwnCode
-from starling_runner.export.rows import Rows
+from starling_runner.compiler import export, threshold_rows
+from starling_runner.compiler.inputs import Inputs
+from starling_runner.compiler.own_code import OwnCode
+from starling_runner.compiler.rows import Rows
 from starling_runner.loaded import Call
 from starling_runner.serving.columns import Table
 from test_tracer import TracerTest

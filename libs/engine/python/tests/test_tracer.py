@@ -19,11 +19,11 @@ import numpy as np
 import pandas as pd
 import random_functions
 from starling_runner import errors
-from starling_runner.export.inputs import Inputs
-from starling_runner.export.plan_file import Prevented
-from starling_runner.export.rows import Rows
-from starling_runner.export.trace import graph, results, statements
-from starling_runner.export.trace.tracer import Tracer
+from starling_runner.compiler.inputs import Inputs
+from starling_runner.compiler.plan_file import Prevented
+from starling_runner.compiler.rows import Rows
+from starling_runner.compiler.trace import graph, results, statements
+from starling_runner.compiler.trace.tracer import Tracer
 from starling_runner.loaded import Call
 from starling_runner.serving import answers
 from starling_runner.serving.columns import Table

@@ -22,7 +22,7 @@ from sklearn import calibration, linear_model, naive_bayes, preprocessing
 from sklearn.feature_extraction.text import CountVectorizer, TfidfVectorizer
 from sklearn.pipeline import make_pipeline
 from sklearn.utils import all_estimators
-from starling_runner.export import export
+from starling_runner.compiler import export
 from starling_runner.loaded import Version
 from starling_runner.loaders import encoders, misreads, steps
 

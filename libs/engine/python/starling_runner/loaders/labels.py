@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy
 
-from ..export.plan_file import Prevented, exact_class
+from ..compiler.plan_file import Prevented, exact_class
 from .boosters import catboost_loss, catboost_threshold
 from .independence import predicting_steps
 

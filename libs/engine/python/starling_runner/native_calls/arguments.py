@@ -4,7 +4,7 @@ from typing import Any, NamedTuple
 
 import numpy
 
-from ..export.plan_file import Prevented
+from ..compiler.plan_file import Prevented
 from ..serving.forms import is_of_pandas
 from ..serving.wire import LENGTH, MISSING_TEXT, join_texts
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy
 
-from ..export.plan_file import Prevented
+from ..compiler.plan_file import Prevented
 from ..serving.wire import CALL, split_texts
 from . import guard
 from .arguments import Form, encoded, result_form

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy
 
-from ..export.plan_file import PACKAGES, is_fitted
+from ..compiler.plan_file import PACKAGES, is_fitted
 from ..loaders.independence import package_of
 from . import hooks
 

@@ -7,9 +7,9 @@ import time
 from dataclasses import replace
 from typing import Any
 
-from ..export import plan_file
-from ..export.export import obstacle_to, plan_of
-from ..export.plan_file import PACKAGES, Prevented, name_of
+from ..compiler import plan_file
+from ..compiler.export import obstacle_to, plan_of
+from ..compiler.plan_file import PACKAGES, Prevented, name_of
 from ..loaded import Call, Loaded, Version
 from ..loaders.independence import doubt_about
 from ..serving import arrays

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from ..export.plan_file import METHODS, Prevented, is_fitted
+from ..compiler.plan_file import METHODS, Prevented, is_fitted
 from ..serving.runs import SAMPLE_ROWS_MAX
 from . import hooks
 from .arguments import Form, encoded
