@@ -1,4 +1,7 @@
-"""Modules do not import each other in a cycle, and crates keep their borders. Test code counts too."""
+"""Modules do not import each other in a cycle, crates keep their borders, and the source keeps its style.
+
+Test code counts for imports and dependencies, and not for the rules on the source's text.
+"""
 
 import functools
 import re
@@ -10,7 +13,15 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCE_FOLDERS = ("actors", "libs", "node", "raft")
+# Old Raft logs replay through this crate, so it is not rewritten for a rule of style.
+DOMAIN = "libs/domain"
 RUNNER = ROOT / "libs/engine/python/starling_runner"
+TEST_FILE = re.compile(r"(/|_)tests(/|\.rs)|/(testing|test_server|test_states)\.rs")
+TEST_MODULE = re.compile(r"\n(?:pub\(\w+\) )?mod tests \{")
+COMMENT_OR_LITERAL = re.compile(r"""//[^\n]*|\bb?r(#*)".*?"\1|"(?:[^"\\]|\\.)*"|'\\?"'""", re.DOTALL)
+# A signature ends on the first line that ends in a brace or a semicolon. rustfmt indents the closing brace like it.
+FUNCTION = re.compile(r"^(?=( *)(?:\S+ )*?fn (\w+)((?:.*[^;{}\n]\n)*.*\{\n(?:.*\n)*?\1\}$))", re.MULTILINE)
+FUNCTION_LINES_MAX = 100
 Graph = dict[str, set[str]]
 
 
@@ -57,12 +68,22 @@ def parts_of_node_in(folder: str) -> set[str]:
     return {one for one in dependencies(folder) if one.startswith("node")}
 
 
+@functools.cache
+def sources_in(folder: str) -> dict[str, str]:
+    """Returns the code of each Rust file in a folder, apart from tests."""
+    names = (str(path.relative_to(ROOT)) for path in (ROOT / folder).rglob("*.rs"))
+    return {name: TEST_MODULE.split((ROOT / name).read_text())[0] for name in names if not TEST_FILE.search(name)}
+
+
 def files_with(pattern: str, *folders: str) -> set[str]:
     """Returns the source files, apart from their tests, that match a regular expression."""
-    paths = (path for folder in folders for path in (ROOT / folder).rglob("*.rs"))
-    sources = (path.relative_to(ROOT) for path in paths)
-    code = {str(path): (ROOT / path).read_text().partition("\nmod tests {")[0] for path in sources}
-    return {name for name, text in code.items() if "test" not in name and re.search(pattern, text)}
+    return {name for folder in folders for name, code in sources_in(folder).items() if re.search(pattern, code)}
+
+
+def function_lengths(code: str) -> list[tuple[str, int]]:
+    """Returns the name of each function, and its lines from the signature to the closing brace."""
+    code = COMMENT_OR_LITERAL.sub(lambda found: "_" + "\n_" * found[0].count("\n"), code)
+    return [(name, rest.count("\n") + 1) for _, name, rest in FUNCTION.findall(code)]
 
 
 def outdated_gates() -> set[str]:
@@ -82,6 +103,56 @@ class ModuleGraph(unittest.TestCase):
         for pattern in (packed_let, r"\.filter\(\|_\|", r"fn of\b"):
             self.assertEqual(files_with(pattern, *SOURCE_FOLDERS), set(), pattern)
 
+    def test_quoting_and_shortening_are_written_once(self) -> None:
+        strings = {"libs/strings/src/lib.rs"}
+        csv_writers = {"libs/rows/src/source/text/round_trip.rs", "node/server/src/servers/rest/rows/csv.rs"}
+        allowed = {
+            re.escape(r"""replace('\'', "''")"""): strings,
+            re.escape(r"""replace('"', "\"\"")"""): strings | csv_writers,
+            re.escape(r"""r"'\''")"""): strings,
+            r"char_indices\(\)\s*\.nth\(": set(),
+            r"\{byte:02x\}": set(),
+        }
+        for pattern, files in allowed.items():
+            with self.subTest(pattern):
+                self.assertEqual(files_with(pattern, *SOURCE_FOLDERS) - set(sources_in(DOMAIN)), files)
+
+    def test_no_enum_lists_its_variants_by_hand(self) -> None:
+        self.assertEqual(files_with(r"const ALL: \[Self;", *SOURCE_FOLDERS), set())
+
+    def test_no_function_has_over_100_lines(self) -> None:
+        too_long = {
+            f"{file}: {name} has {lines} lines"
+            for folder in (*SOURCE_FOLDERS, "bench", "chaos", "fuzz", "jepsen", "proto")
+            for file, code in sources_in(folder).items()
+            if "/src/" in file and file not in sources_in(DOMAIN)
+            for name, lines in function_lengths(code)
+            if lines > FUNCTION_LINES_MAX
+        }
+        self.assertEqual(too_long, set())
+
+    def test_a_function_is_measured_from_its_signature_to_its_closing_brace(self) -> None:
+        code = """
+trait Declared {
+    fn without_body(&self) -> [u8; 2]; // Not counted.
+    fn empty() {}
+}
+
+/// Calls fn documented() {
+pub(in crate::a) async fn outer(
+    bytes: [u8; 2],
+) -> char {
+    const fn inner() -> char {
+        '"'
+    }
+
+    let json = r#"{"a": "
+}
+"#;
+}
+"""
+        self.assertEqual(function_lengths(code), [("outer", 11), ("inner", 3)])
+
     def test_only_the_domain_has_gates_at_or_below_the_minimum_feature_level(self) -> None:
         gates = outdated_gates()
         # Removing a node is how a cluster below the minimum reaches it, so that gate stays.
@@ -92,14 +163,25 @@ class ModuleGraph(unittest.TestCase):
         self.assertEqual(rust | python, set())
 
     def test_values_depend_on_no_other_crate_and_the_engine_not_on_the_cluster(self) -> None:
-        self.assertEqual(dependencies("libs/disk") | dependencies("libs/tensors") | dependencies("libs/timing"), set())
+        for leaf in ("libs/disk", "libs/strings", "libs/tensors", "libs/timing"):
+            self.assertEqual(dependencies(leaf), set(), leaf)
         self.assertEqual(
             dependencies("libs/engine"),
-            {"libs/disk", "libs/domain", "proto", "libs/reason", "libs/tensors", "libs/trees"},
+            {"libs/disk", "libs/domain", "proto", "libs/reason", "libs/strings", "libs/tensors", "libs/trees"},
         )
-        self.assertEqual(
-            dependencies("libs/rows"), {"libs/disk", "libs/reason", "libs/statistics", "libs/tensors", "libs/timing"}
-        )
+        self.assertEqual(dependencies("libs/rows"), {"libs/reason", "libs/strings", "libs/tensors", "libs/timing"})
+
+    def test_the_inference_log_depends_on_tables_and_not_the_reverse(self) -> None:
+        self.assertIn("libs/rows", dependencies("libs/inference-log"))
+        self.assertNotIn("libs/inference-log", dependencies("libs/rows") | dependencies("libs/streams"))
+
+    def test_no_use_case_imports_a_handler_or_makes_a_grpc_status(self) -> None:
+        use_cases = ("node/server/src/releases/", "node/server/src/quality/", "node/server/src/stored_versions.rs")
+        for use_case in use_cases:
+            self.assertTrue((ROOT / use_case).exists(), use_case)
+
+        found = files_with(r"\b(servers|Status)::", "node/server/src")
+        self.assertEqual({name for name in found if name.startswith(use_cases)}, set())
 
     def test_no_worker_imports_the_command_line(self) -> None:
         self.assertEqual(parts_of_node_in("node/worker"), {"node/api"})
@@ -116,7 +198,8 @@ class ModuleGraph(unittest.TestCase):
             "libs/rows/src/mapping/to_tensors.rs",
         }
         self.assertEqual(
-            files_with(r"\bhalf::", "actors", "libs/engine", "node", "libs/rows", "libs/streams"), adapters
+            files_with(r"\bhalf::", "actors", "libs/engine", "libs/inference-log", "node", "libs/rows", "libs/streams"),
+            adapters,
         )
 
     def test_the_public_functions_of_the_values_and_the_engine_return_no_strings_as_errors(self) -> None:
