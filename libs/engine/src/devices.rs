@@ -1,4 +1,5 @@
 //! Names the devices that a session can run on, and chooses a version's devices among those of a node.
+//! It also has the limits in which a GPU differs from a CPU.
 
 use std::fmt;
 use std::str::FromStr;

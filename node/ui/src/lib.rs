@@ -61,7 +61,8 @@ use axum::response::Redirect;
 use axum::routing::{any, get, post};
 use frame::UiState;
 use http::{StatusCode, Uri};
-use starling_server::servers::{Node, WebUi};
+use starling_server::node::Node;
+use starling_server::servers::WebUi;
 use tower_http::compression::CompressionLayer;
 
 use self::pages::{

@@ -1,4 +1,4 @@
-//! `kind: Contact`: a channel, service or mailbox that gets messages.
+//! `kind: Contact`: a channel, service or mailbox that gets messages. The outbox retries failed deliveries.
 
 pub mod address;
 mod alertmanager;

@@ -1,6 +1,7 @@
 //! `kind: Alert` and `kind: Silence`: conditions to watch, and the contacts that are notified when one holds.
 //!
-//! A subject is an object that an alert watches, such as a model or a node.
+//! A subject is an object that an alert watches, such as a model or a node. `readings` collects the signals, and
+//! `evaluator` decides which alerts fire.
 
 mod built_in;
 mod certificates;

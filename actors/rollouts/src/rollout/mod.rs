@@ -1,5 +1,6 @@
 //! Runs rollouts on the leader: evaluates the counts of all nodes, decides the next step, and reports what
 //! that step waits for. This module also explains why a request got its version.
+//! `plan` and `gates` decide the step, and `controller` takes it.
 //!
 //! A run is one execution of a rollout, identified by the index of the Raft log entry that started it.
 

@@ -1,4 +1,4 @@
-//! Names, maps and interprets a model's outputs.
+//! Names, maps and interprets a model's outputs. The options `outputs` and `classes` apply to any version.
 
 pub mod output_classes;
 pub mod output_map;

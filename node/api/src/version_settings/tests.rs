@@ -70,7 +70,7 @@ fn typing_mistakes_get_a_suggestion() {
         ("--devise gpu", "a similar argument exists: '--device'"),
         ("--max-run-time soon", "'soon' is not a duration"),
         ("--priority-levels 65", "more than 64"),
-        ("--max-memory 2G", "'2G' is not a size such as 512MiB or 2GiB"),
+        ("--max-memory 1.5", "'1.5' is not a size such as 512MiB or 2GiB"),
         ("--max-memory 2", "(--max-memory) is 2B; at least 64MiB is needed"),
         ("--priority-levels 3 --default-priority-level 4", "is 4, of 3 levels"),
         ("--default-priority-level 2", "is 2, of 1 levels"),

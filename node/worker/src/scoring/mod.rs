@@ -1,4 +1,5 @@
-//! Scores tables and messages, for jobs and for `starling run`.
+//! Scores tables and messages, for jobs and for `starling run`. `pipeline` connects a table to a `local_scorer`.
+//! `stream_scorer` scores messages with one, or through a `cluster_scorer`.
 
 mod cluster_scorer;
 pub mod credential_files;

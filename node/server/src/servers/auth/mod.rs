@@ -1,4 +1,5 @@
-//! Identifies callers, and decides what each may do.
+//! Identifies callers, and decides what each may do. `endpoints` has the role that each call requires, `scope` what a
+//! token for some models sees, and `group_rights` the rights that a user's groups give.
 
 pub(crate) mod auth_context;
 mod claims;

@@ -16,7 +16,8 @@ use starling_api::example_request::{Snippets, row_json};
 use starling_api::json_rows::{self, Dialect};
 use starling_proto::admin::{Model, RequestSchemaRequest, Version};
 use starling_proto::inference::ModelInferRequest;
-use starling_server::servers::{self, Node};
+use starling_server::node::Node;
+use starling_server::servers;
 use starling_serving::request_schema::RequestSchema;
 use tonic::Status;
 
