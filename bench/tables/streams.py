@@ -89,7 +89,10 @@ def alternating(names, rounds):
 def ends(watcher, topic, partitions):
     """The end offset of each partition, in one request."""
     latest = [TopicPartition(topic, number, OFFSET_END) for number in range(partitions)]
-    return [max(0, partition.offset) for partition in watcher.offsets_for_times(latest, 30)]
+    try:
+        return [max(0, partition.offset) for partition in watcher.offsets_for_times(latest, 30)]
+    except KafkaException:  # The topic is a moment old.
+        return []
 
 
 def messages(begin, end):
@@ -124,10 +127,7 @@ def rate(contestants, who, source, total, partitions=PARTITIONS):
     watcher = Consumer({"bootstrap.servers": contestants.kafka.address, "group.id": "watcher"})
 
     def written():
-        try:
-            return sum(ends(watcher, target, partitions))
-        except KafkaException:  # The topic is a moment old.
-            return 0
+        return sum(ends(watcher, target, partitions))
 
     deadline, first = time.monotonic() + 600, 0
     while not first:
@@ -216,6 +216,7 @@ def latencies(contestants, rounds, seconds):
         for stream in streams.values():
             stream.stop()
             stream.reader.close()
+            stream.watcher.close()
 
 
 def main(starling, is_quick, only):

@@ -360,7 +360,8 @@ impl<'a> Exchange<'a> {
             let sending = scope.spawn(send_offsets);
             let written = self.write(messages, scoring_results);
             let sent = self.watchdog.watch(|| sending.join());
-            written.and(sent.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            written?;
+            sent.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         })
     }
 

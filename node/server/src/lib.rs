@@ -1,6 +1,9 @@
 //! The gRPC, REST and metrics servers of a node, with the operations that they offer, its configuration and its
 //! telemetry.
 
+// The futures of a request are nested more deeply than the compiler allows by default.
+#![recursion_limit = "256"]
+
 mod caller;
 pub mod config;
 pub mod data_plane;
