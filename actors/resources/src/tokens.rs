@@ -2,8 +2,6 @@
 
 mod expiry;
 
-use std::fmt::{self, Display, Formatter};
-
 use jiff::Timestamp;
 use rand::Rng;
 use schemars::JsonSchema;
@@ -25,6 +23,8 @@ const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnop
 /// The rights of a caller. Each role has also those of the roles before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// Runs health checks, which need no token.
     #[serde(skip)]
@@ -37,18 +37,6 @@ pub enum Role {
     Deployer,
     /// Changes the cluster itself.
     Admin,
-}
-
-impl Display for Role {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Anyone => "anyone",
-            Self::Viewer => "viewer",
-            Self::Predictor => "predictor",
-            Self::Deployer => "deployer",
-            Self::Admin => "admin",
-        })
-    }
 }
 
 /// The permissions of a token.
@@ -246,5 +234,14 @@ mod tests {
             assert!(message.starts_with("spec.team: "), "{message}");
         }
         assert!(serde_json::from_value::<Token>(json!({ "role": "anyone", "sha256": hash })).is_err());
+    }
+
+    #[test]
+    fn roles_keep_their_names() {
+        let roles = [Role::Anyone, Role::Viewer, Role::Predictor, Role::Deployer, Role::Admin];
+        assert_eq!(
+            roles.map(|role| role.to_string()),
+            ["anyone", "viewer", "predictor", "deployer", "admin"]
+        );
     }
 }

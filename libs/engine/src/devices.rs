@@ -1,7 +1,6 @@
 //! Names the devices that a session can run on, and chooses a version's devices among those of a node.
 //! It also has the limits in which a GPU differs from a CPU.
 
-use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -13,11 +12,15 @@ const GPU_NUMBER_MAX: u32 = 1_023;
 
 /// One execution provider on one device, written `cpu`, `cuda:0` or `tensorrt:1`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(strum::Display)]
 pub enum Device {
+    #[strum(to_string = "cpu")]
     Cpu,
     /// A GPU, by its number, through CUDA.
+    #[strum(to_string = "cuda:{0}")]
     Cuda(u32),
     /// A GPU, by its number, through TensorRT. CUDA runs the operators that TensorRT lacks.
+    #[strum(to_string = "tensorrt:{0}")]
     TensorRt(u32),
 }
 
@@ -86,16 +89,6 @@ impl Device {
         match self {
             Self::Cpu => None,
             Self::Cuda(number) | Self::TensorRt(number) => Some(number),
-        }
-    }
-}
-
-impl fmt::Display for Device {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Cpu => f.write_str("cpu"),
-            Self::Cuda(number) => write!(f, "cuda:{number}"),
-            Self::TensorRt(number) => write!(f, "tensorrt:{number}"),
         }
     }
 }
@@ -196,5 +189,11 @@ mod tests {
             without_cpu.to_string(),
             "the version wants a CPU, and this node runs on cuda:0, tensorrt:0 (config key `devices`)"
         );
+    }
+
+    #[test]
+    fn devices_keep_their_names() {
+        let devices = [Device::Cpu, Device::Cuda(0), Device::TensorRt(12)];
+        assert_eq!(devices.map(|device| device.to_string()), ["cpu", "cuda:0", "tensorrt:12"]);
     }
 }

@@ -25,6 +25,8 @@ pub enum SubjectState {
 /// The severity of an alert. The levels are those of PagerDuty.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Severity {
     /// For information only.
     Info,
@@ -39,12 +41,7 @@ pub enum Severity {
 
 impl Severity {
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Info => "info",
-            Self::Warning => "warning",
-            Self::Error => "error",
-            Self::Critical => "critical",
-        }
+        self.into()
     }
 }
 
@@ -136,5 +133,16 @@ pub(super) fn example(condition: SubjectState) -> Message {
         command: "starling rollout status digits-v2".to_owned(),
         at: WallTime::from_unix_micros(1_700_000_000_000_000),
         details: serde_json::json!({ "event": "held" }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn severities_keep_their_names() {
+        let severities = [Severity::Info, Severity::Warning, Severity::Error, Severity::Critical];
+        assert_eq!(severities.map(Severity::name), ["info", "warning", "error", "critical"]);
     }
 }

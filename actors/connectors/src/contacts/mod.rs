@@ -36,8 +36,10 @@ use starling_resources::{FieldError, Kind, Secret, SecretError, Subject, all_of}
 use self::address::Address;
 
 /// A notification channel. Exactly one type must be set.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(test, derive(strum::VariantNames))]
+#[strum(serialize_all = "lowercase")]
 pub enum Contact {
     /// A channel, by an incoming webhook. Mattermost takes the same.
     Slack(Slack),
@@ -70,15 +72,7 @@ impl Kind for Contact {
     }
 
     fn summary(&self) -> String {
-        match self {
-            Self::Slack(_) => "slack",
-            Self::Webhook(_) => "webhook",
-            Self::PagerDuty(_) => "pagerduty",
-            Self::Email(_) => "email",
-            Self::Alertmanager(_) => "alertmanager",
-            Self::GitHub(_) => "github",
-        }
-        .to_owned()
+        <&str>::from(self).to_owned()
     }
 }
 
@@ -125,5 +119,11 @@ mod tests {
         };
         assert!(is_ready(serde_json::Value::Null));
         assert!(!is_ready(serde_json::json!({ "file": key.path().with_extension("missing") })));
+    }
+
+    #[test]
+    fn kinds_of_contacts_keep_their_names() {
+        let names = ["slack", "webhook", "pagerduty", "email", "alertmanager", "github"];
+        assert_eq!(<Contact as strum::VariantNames>::VARIANTS, names);
     }
 }

@@ -1,7 +1,6 @@
 //! Decides which old versions of a model are still needed, and so must not be deleted by `keepVersions`.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use jiff::Timestamp;
@@ -16,42 +15,35 @@ use super::VersionRetention;
 use crate::automations::{self, Automation};
 
 /// The reason why an old version stays.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, strum::Display)]
 pub(super) enum KeepReason {
+    #[strum(to_string = "in the route")]
     Route,
+    #[strum(to_string = "in rollout {0}")]
     Rollout(String),
+    #[strum(to_string = "needed for a rollback")]
     Rollback,
+    #[strum(to_string = "used by job {0}")]
     Job(String),
+    #[strum(to_string = "used by automation {0}")]
     Automation(String),
     /// A binding of a downstream model pins the version. That model may be another team's, so it is not named.
+    #[strum(to_string = "pinned by a downstream model")]
     Binding,
+    #[strum(to_string = "in the manifest")]
     Manifest,
     /// The version is loaded or about to be, for example because callers request it by name.
+    #[strum(to_string = "loaded")]
     Loaded,
     /// No other version has this input. If the version were deleted, requests that still send it would be refused.
+    #[strum(to_string = "the last one that takes '{0}'")]
     Field(String),
     /// The version has audited predictions until this time.
+    #[strum(to_string = "audited until {0:.0}")]
     Audited(Timestamp),
     /// The inference log cannot be read, for this reason.
+    #[strum(to_string = "perhaps audited ({0})")]
     MaybeAudited(String),
-}
-
-impl fmt::Display for KeepReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Route => write!(f, "in the route"),
-            Self::Rollout(name) => write!(f, "in rollout {name}"),
-            Self::Rollback => write!(f, "needed for a rollback"),
-            Self::Job(name) => write!(f, "used by job {name}"),
-            Self::Automation(name) => write!(f, "used by automation {name}"),
-            Self::Binding => write!(f, "pinned by a downstream model"),
-            Self::Manifest => write!(f, "in the manifest"),
-            Self::Loaded => write!(f, "loaded"),
-            Self::Field(name) => write!(f, "the last one that takes '{name}'"),
-            Self::Audited(expiry) => write!(f, "audited until {expiry:.0}"),
-            Self::MaybeAudited(reason) => write!(f, "perhaps audited ({reason})"),
-        }
-    }
 }
 
 /// The versions that jobs, streams, automations and bindings use, by model.
@@ -179,4 +171,29 @@ pub fn lost_and_required_fields(
         before.fields.iter().filter(|field| field.is_input() && !field.is_used && !after.knows(&field.name));
     let required = before.fields.iter().filter(|field| field.presence == Presence::Required);
     (lost.map(|field| field.name.clone()).collect(), required.map(|field| field.name.clone()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reasons_keep_their_texts() {
+        let expiry = "2026-12-24T08:00:00.5Z".parse().unwrap();
+        for (reason, text) in [
+            (KeepReason::Route, "in the route"),
+            (KeepReason::Rollout("a".into()), "in rollout a"),
+            (KeepReason::Rollback, "needed for a rollback"),
+            (KeepReason::Job("a".into()), "used by job a"),
+            (KeepReason::Automation("a".into()), "used by automation a"),
+            (KeepReason::Binding, "pinned by a downstream model"),
+            (KeepReason::Manifest, "in the manifest"),
+            (KeepReason::Loaded, "loaded"),
+            (KeepReason::Field("a".into()), "the last one that takes 'a'"),
+            (KeepReason::Audited(expiry), "audited until 2026-12-24T08:00:00Z"),
+            (KeepReason::MaybeAudited("a".into()), "perhaps audited (a)"),
+        ] {
+            assert_eq!(reason.to_string(), text);
+        }
+    }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_proto::peer::node_report::Machine;
-use strum::{IntoStaticStr, VariantArray};
+use strum::{EnumString, IntoStaticStr, VariantArray};
 
 pub use self::monitored::name_of;
 pub use self::monitored::{ClusterView, Monitored, Probe, Reading};
@@ -156,13 +156,16 @@ pub enum Signal {
 }
 
 /// The unit in which amounts of a signal are written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumString, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Unit {
     /// `1%`
     Ratio,
     /// `5/min`
+    #[strum(serialize = "perSecond")]
     Rate,
     /// `200ms`
+    #[strum(serialize = "seconds")]
     Time,
     /// `1000`
     Count,
@@ -171,6 +174,7 @@ pub enum Unit {
     /// `512MiB`
     Bytes,
     /// The signal has no amount: it is true or false.
+    #[strum(serialize = "")]
     Fact,
 }
 
@@ -366,21 +370,12 @@ impl Signal {
 impl Unit {
     /// Name in API responses; empty if the signal has no amount.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Ratio => "ratio",
-            Self::Rate => "perSecond",
-            Self::Time => "seconds",
-            Self::Count => "count",
-            Self::Number => "number",
-            Self::Bytes => "bytes",
-            Self::Fact => "",
-        }
+        self.into()
     }
 
     /// The unit with this name. Numbers without a known unit are counts.
     pub fn named(name: &str) -> Self {
-        let known = [Self::Ratio, Self::Rate, Self::Time, Self::Number, Self::Bytes, Self::Fact];
-        known.into_iter().find(|unit| unit.name() == name).unwrap_or(Self::Count)
+        name.parse().unwrap_or(Self::Count)
     }
 
     /// Parses an amount: a ratio from 0 to 1, requests per second, seconds, bytes or a count.
@@ -541,5 +536,14 @@ mod tests {
         ];
         let names = "cluster node model version segment caller rollout contact job token automation lookup";
         assert_eq!(kinds.map(Per::name).join(" "), names);
+    }
+
+    #[test]
+    fn units_keep_their_names() {
+        let units = [Unit::Ratio, Unit::Rate, Unit::Time, Unit::Count, Unit::Number, Unit::Bytes, Unit::Fact];
+        let names = ["ratio", "perSecond", "seconds", "count", "number", "bytes", ""];
+        assert_eq!(units.map(Unit::name), names);
+        assert_eq!(names.map(Unit::named), units);
+        assert_eq!(Unit::named("other"), Unit::Count);
     }
 }

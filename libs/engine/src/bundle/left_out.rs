@@ -1,16 +1,17 @@
 //! Recognises the subfolders that a push leaves out, by their contents: virtual environments and data directories.
 
-use std::fmt;
 use std::path::Path;
 
 /// A node's data directory has one of these files next to its `LOCK` file.
 const NODE_MARKER_FILES: [&str; 3] = ["identity.json", "non-voting.json", "secret"];
 
 /// Kinds of excluded folders. Adding one would change the digests of folders that were pushed before.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 pub enum ExcludedFolder {
     /// A node's data directory. It may hold the cluster's secret, and the logged requests of all models.
+    #[strum(to_string = "a node's data directory")]
     DataDirectory,
+    #[strum(to_string = "a virtual environment")]
     Environment,
 }
 
@@ -25,11 +26,13 @@ impl ExcludedFolder {
     }
 }
 
-impl fmt::Display for ExcludedFolder {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(match self {
-            Self::DataDirectory => "a node's data directory",
-            Self::Environment => "a virtual environment",
-        })
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn excluded_folders_keep_their_descriptions() {
+        assert_eq!(ExcludedFolder::DataDirectory.to_string(), "a node's data directory");
+        assert_eq!(ExcludedFolder::Environment.to_string(), "a virtual environment");
     }
 }

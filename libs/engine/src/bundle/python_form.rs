@@ -47,7 +47,8 @@ pub(crate) enum PythonModelFormat {
     Steps(Vec<Step>),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub(crate) enum Library {
     /// Also stands for plain pickles, and for skops (a safer format for scikit-learn models).
     Joblib,
@@ -59,12 +60,7 @@ pub(crate) enum Library {
 impl Library {
     /// The name that the Python runner uses.
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Joblib => "joblib",
-            Self::XgBoost => "xgboost",
-            Self::LightGbm => "lightgbm",
-            Self::CatBoost => "catboost",
-        }
+        self.into()
     }
 }
 
@@ -395,5 +391,11 @@ mod tests {
             ModelKind::new(file.path()).unwrap_err().to_string(),
             "the model is packed; unpack it first"
         );
+    }
+
+    #[test]
+    fn libraries_keep_their_names() {
+        let libraries = [Library::Joblib, Library::XgBoost, Library::LightGbm, Library::CatBoost];
+        assert_eq!(libraries.map(Library::name), ["joblib", "xgboost", "lightgbm", "catboost"]);
     }
 }

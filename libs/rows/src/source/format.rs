@@ -1,7 +1,5 @@
 //! Recognises the format of a file by its first bytes, not by its name.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use super::csv::CsvFormatOptions;
@@ -10,30 +8,20 @@ use super::text::opened::{ByteSource, OpenedText, peek};
 use super::text::workbook;
 use crate::quarantine::ENCODING_ADVICE;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
 pub(super) enum InputFormat {
     Parquet,
     /// Converted to Parquet before it is read.
     Arrow,
     /// Converted to Parquet before it is read.
     Avro,
+    #[strum(to_string = "CSV")]
     Csv,
+    #[strum(to_string = "JSON")]
     Ndjson,
     /// Each file is one row.
+    #[strum(to_string = "an image")]
     Images,
-}
-
-impl fmt::Display for InputFormat {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Parquet => "Parquet",
-            Self::Arrow => "Arrow",
-            Self::Avro => "Avro",
-            Self::Csv => "CSV",
-            Self::Ndjson => "JSON",
-            Self::Images => "an image",
-        })
-    }
 }
 
 /// Files that could be mistaken for text tables, with advice for the user.
@@ -154,5 +142,12 @@ mod tests {
             detected(b"// rows\n{\"a\": 1}").is_err_and(|reason| reason.contains("JSON below a comment"))
         );
         assert_eq!(detected(b" \n"), Err("it is empty".to_owned()));
+    }
+
+    #[test]
+    fn formats_keep_their_names() {
+        use InputFormat::{Arrow, Avro, Csv, Images, Ndjson, Parquet};
+        let names = [Parquet, Arrow, Avro, Csv, Ndjson, Images].map(|format| format.to_string());
+        assert_eq!(names, ["Parquet", "Arrow", "Avro", "CSV", "JSON", "an image"]);
     }
 }

@@ -2,7 +2,7 @@
 //! read. Other bodies are refused as soon as they exceed it. For compressed bodies, the decompressed size
 //! counts.
 
-use std::fmt::{self, Display, Formatter};
+use std::fmt::Display;
 
 use bytes::Bytes;
 use http::{HeaderMap, header};
@@ -11,11 +11,13 @@ use hyper::body::Body as HttpBody;
 use super::body_buffer::BodyBuffer;
 use super::read_timeouts::{ReadAbort, ReadLimits, ReadTimer};
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 pub(crate) enum BodyLimit {
     /// The configured limit for predictions.
+    #[strum(to_string = "{0} bytes (config key `max_request_bytes`)")]
     MaxRequestBytes(usize),
     /// A constant limit for requests that are always short.
+    #[strum(to_string = "{0} bytes")]
     Fixed(usize),
 }
 
@@ -23,15 +25,6 @@ impl BodyLimit {
     pub(crate) fn bytes(self) -> usize {
         match self {
             Self::MaxRequestBytes(bytes) | Self::Fixed(bytes) => bytes,
-        }
-    }
-}
-
-impl Display for BodyLimit {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::MaxRequestBytes(bytes) => write!(f, "{bytes} bytes (config key `max_request_bytes`)"),
-            Self::Fixed(bytes) => write!(f, "{bytes} bytes"),
         }
     }
 }
@@ -147,5 +140,11 @@ mod tests {
         assert!(error.to_string().contains("\"br\" is not understood"), "{error}");
         let none = HeaderMap::from_iter([(header::CONTENT_ENCODING, "identity".parse().unwrap())]);
         assert!(check_head(&none, FIVE).is_ok());
+    }
+
+    #[test]
+    fn only_the_configured_limit_names_its_key() {
+        assert_eq!(BodyLimit::MaxRequestBytes(7).to_string(), "7 bytes (config key `max_request_bytes`)");
+        assert_eq!(BodyLimit::Fixed(7).to_string(), "7 bytes");
     }
 }
