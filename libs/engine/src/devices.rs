@@ -4,6 +4,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_domain::models::DeviceKind;
 
@@ -11,8 +12,9 @@ use starling_domain::models::DeviceKind;
 const GPU_NUMBER_MAX: u32 = 1_023;
 
 /// One execution provider on one device, written `cpu`, `cuda:0` or `tensorrt:1`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[derive(strum::Display)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display,
+)]
 pub enum Device {
     #[strum(to_string = "cpu")]
     Cpu,
@@ -30,7 +32,7 @@ pub struct NotADevice(String);
 
 /// The node has no device of the kind that the version requires.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the version wants a {wanted}, and this node runs on {} (config key `devices`)", list(.devices))]
+#[error("the version wants a {wanted}, and this node runs on {} (config key `devices`)", .devices.iter().join(", "))]
 pub struct NoSuchDevice {
     wanted: &'static str,
     devices: Vec<Device>,
@@ -132,11 +134,6 @@ pub fn choose(devices: &[Device], wanted: DeviceKind) -> Result<Vec<Device>, NoS
         return Err(NoSuchDevice { wanted, devices: devices.to_vec() });
     }
     Ok(chosen)
-}
-
-fn list(devices: &[Device]) -> String {
-    let names: Vec<String> = devices.iter().map(Device::to_string).collect();
-    names.join(", ")
 }
 
 #[cfg(test)]

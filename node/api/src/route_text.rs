@@ -1,6 +1,7 @@
 //! Describes the rules, the shadows and the fence of a route (a traffic split), in a line each. A fence makes a
 //! traffic switch atomic: new weights wait until every node can apply them.
 
+use itertools::Itertools;
 use starling_proto::admin::agreement::Kind;
 use starling_proto::admin::request_condition::{Attribute, Test};
 use starling_proto::admin::{
@@ -31,11 +32,7 @@ fn fence_lines(route_fence: &RouteFence) -> Vec<String> {
 
 /// Formats weights as `v1=90% v2=10%`.
 pub fn weights(weights: &[WeightedVersion]) -> String {
-    let formatted: Vec<String> = weights
-        .iter()
-        .map(|weighted| format!("{}={}", weighted.version, percent(weighted.weight_ppm)))
-        .collect();
-    formatted.join(" ")
+    weights.iter().map(|weighted| format!("{}={}", weighted.version, percent(weighted.weight_ppm))).join(" ")
 }
 
 /// Names the rules that send requests to versions without traffic, such as `rule 'gold' still sends requests to v3`.

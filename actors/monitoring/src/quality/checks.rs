@@ -6,6 +6,7 @@
 //! The join key matches predictions with their labels. The unit identifies what is predicted repeatedly, such as a
 //! customer. Segments are the fields by which a report is broken down.
 
+use itertools::Itertools;
 use starling_domain::{Model, State, Version};
 use starling_engine::outputs::output_ref::OutputRef;
 use starling_resources::FieldError;
@@ -115,9 +116,10 @@ impl Quality {
         let schema = RequestSchema::from_state(state, model, None);
         let signatures = || model.versions.values().map(|version| &version.signature);
         let inputs = signatures().flat_map(|signature| &signature.inputs).map(|input| input.name.as_str());
-        let fields = unique(schema.fields.iter().map(|field| field.name.as_str()).chain(inputs));
-        let outputs =
-            unique(signatures().flat_map(|signature| &signature.outputs).map(|output| output.name.as_str()));
+        let fields =
+            schema.fields.iter().map(|field| field.name.as_str()).chain(inputs).unique().collect_vec();
+        let outputs = signatures().flat_map(|signature| &signature.outputs);
+        let outputs = outputs.map(|output| output.name.as_str()).unique().collect_vec();
         let logs_key =
             document_of::<Capture>(state, model.name.as_str()).is_some_and(|capture| capture.key.is_some());
         // A model may have no versions yet, or versions that do not declare their outputs.
@@ -252,11 +254,6 @@ fn is_among(known: &[&str], path: &str) -> bool {
     let before_element = path.split('[').next().unwrap_or(path);
     let possible_names = [path, field_name(path), field_name(before_element)].map(str::to_owned);
     known.iter().any(|name| names::is_match(&possible_names, name))
-}
-
-fn unique<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-    let mut seen = std::collections::HashSet::new();
-    names.filter(|name| seen.insert(*name)).collect()
 }
 
 fn list_with_suggestion(known: &[&str], path: &str) -> String {

@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use itertools::Itertools;
 use starling_domain::models::{DataType, TensorSpec};
 
 use super::contract::Exchange;
@@ -87,7 +88,7 @@ pub(super) fn describe_service(
     // Send the sample, and ask for the outputs that the version's output map reads.
     let is_declared = |name: &str| metadata.outputs.iter().any(|spec| spec.name == name);
     let sources = map.iter().flat_map(|map| &map.0).map(|it| OutputRef::parse(&it.from, is_declared).output);
-    let sources = distinct(sources);
+    let sources = sources.unique().map(str::to_owned).collect_vec();
     let stop = RunStop::new().map_err(|error| error.to_string())?;
     let parts = CallerParts { is_sample: true, may_be_vector: undecided_length.is_some(), ..parts };
     let terms = CallMetadata { parts: Arc::new(parts), ..CallMetadata::default() };
@@ -167,8 +168,8 @@ fn other_outputs_warning(declared: &[TensorSpec], outputs: &[(String, OutputColu
     if has_declared_output || declared.is_empty() || outputs.is_empty() {
         return None;
     }
-    let named = distinct(declared.iter().map(|spec| spec.name.as_str()).take(NAMED_MAX)).join("', '");
-    let given = distinct(outputs.iter().map(|(name, _)| name.as_str()).take(NAMED_MAX)).join("', '");
+    let named = declared.iter().map(|spec| spec.name.as_str()).take(NAMED_MAX).unique().join("', '");
+    let given = outputs.iter().map(|(name, _)| name.as_str()).take(NAMED_MAX).unique().join("', '");
     Some(format!(
         "the server's metadata names the outputs '{named}', but it answers with '{given}', which the version has instead"
     ))
@@ -183,10 +184,4 @@ fn guessed_integers_warning(inputs: &[TensorSpec], declared: &DeclaredInputs) ->
     (!names.is_empty()).then(|| {
 format!("INT64 is guessed for '{names}' from the only row of the sample; if callers send fractions, write a number like 750.0 there, or declare `type: FP64` in the option `inputs`")
 })
-}
-
-/// Removes duplicate names, and keeps the order.
-pub(super) fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<String> {
-    let mut seen = std::collections::BTreeSet::new();
-    names.filter(|name| seen.insert(*name)).map(str::to_owned).collect()
 }

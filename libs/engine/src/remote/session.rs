@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use itertools::Itertools;
 use starling_domain::Signature;
 use starling_domain::models::{CONTRACT_BYTES_MAX, DataType, OutputClasses, TensorSpec};
 use starling_reason::Reason;
 
 use super::contract::Contract;
-use super::push::{ServiceDescription, describe_service, distinct};
+use super::push::{ServiceDescription, describe_service};
 use super::sample::Sample;
 use super::{CallMetadata, RemoteCall, RemoteInput, RemoteLink, RemoteMetadata, RemoteResponse};
 use crate::Notes;
@@ -125,8 +126,8 @@ impl RemoteSession {
         }
 
         let kinds = vec![OutputKind::Tensor; map.len()];
-        let sources =
-            if has_map { distinct(map.iter().map(|mapped| mapped.from.as_str())) } else { Vec::new() };
+        let sources = map.iter().map(|mapped| &mapped.from).unique();
+        let sources = if has_map { sources.cloned().collect() } else { Vec::new() };
         let version = Arc::new(RemoteVersion {
             link,
             declared,

@@ -6,6 +6,7 @@ use datafusion::arrow::array::{Array, ArrayRef, AsArray, Float64Array};
 use datafusion::arrow::buffer::OffsetBuffer;
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, Float64Type};
+use itertools::Itertools;
 use starling_rows::RowsError;
 use starling_rows::mapping::plan::{listed, similar_names};
 use starling_statistics::quality::{QualityQuery, Task};
@@ -218,13 +219,8 @@ fn list_range(offsets: Option<&OffsetBuffer<i32>>, index: usize) -> Range<usize>
 }
 
 fn names_where(outputs: &[(&str, &DataType)], predicate: impl Fn(&str, &DataType) -> bool) -> Vec<String> {
-    let mut found: Vec<String> = Vec::new();
-    for (name, _) in outputs.iter().filter(|(name, data_type)| predicate(name, data_type)) {
-        if !found.iter().any(|known| known == name) {
-            found.push((*name).to_owned());
-        }
-    }
-    found
+    let matching = outputs.iter().filter(|(name, data_type)| predicate(name, data_type));
+    matching.map(|(name, _)| *name).unique().map(str::to_owned).collect()
 }
 
 /// Returns the output that `wanted` names, and the position of its element from 0.

@@ -6,6 +6,7 @@ pub(super) mod detector;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use itertools::Itertools;
 use starling_statistics::quality::class_names::{are_same, implied_positive, is_word, no_positive};
 use starling_statistics::quality::{
     ClassSample, LabelledSample, MetricValues, NumberSample, QualityQuery, Task,
@@ -127,17 +128,6 @@ struct Classifier {
 fn quoted(classes: &[String]) -> String {
     let formatted: Vec<String> = classes.iter().take(NAMED_MAX).map(|class| format!("'{class}'")).collect();
     format!("{}{}", formatted.join(", "), if classes.len() > NAMED_MAX { ", …" } else { "" })
-}
-
-/// `labels` has the most frequent first, and may repeat a label.
-fn two_most_frequent(labels: &[String]) -> Vec<String> {
-    let mut frequent = Vec::new();
-    for label in labels {
-        if frequent.len() < 2 && !frequent.contains(label) {
-            frequent.push(label.clone());
-        }
-    }
-    frequent
 }
 
 fn index_in(classes: &[String], class: &str) -> u16 {
@@ -483,7 +473,8 @@ impl<'a> QueryReader<'a> {
         let Version { model, labels, is_multiclass, .. } = version;
         let mut notes = Vec::new();
 
-        let frequent = two_most_frequent(labels);
+        // `labels` has the most frequent first, and may repeat a label.
+        let frequent = labels.iter().unique().take(2).cloned().collect_vec();
         let spellings = sorted(frequent.iter().chain(&model.known));
         let requested_positive =
             self.query.positive.as_ref().and_then(|class| respelled(&[plain(class)], &spellings).pop());

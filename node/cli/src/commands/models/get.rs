@@ -1,6 +1,7 @@
 //! `starling get`: lists models, nodes, routes and everything else in the cluster.
 
 use clap::{Args, ValueEnum};
+use itertools::Itertools;
 use starling_api::client::connection::{admin, rollouts};
 pub(crate) use starling_api::route_text::weights;
 use starling_api::{rollout_text, route_text, version_settings};
@@ -217,7 +218,7 @@ fn version_row(version: &Version, wide: bool) -> Vec<String> {
     }
     row.extend([
         version.phase.clone(),
-        if version.idle { "idle".to_owned() } else { joined(&version.loaded_on) },
+        if version.idle { "idle".to_owned() } else { version.loaded_on.iter().join(",") },
         indicatif::HumanBytes(version.size_bytes).to_string(),
     ]);
     if wide {
@@ -313,13 +314,9 @@ const ROUTE_COLUMNS_WIDE: &[&str] = &[
 
 /// Returns a row for each version that has a weight now or has served before.
 fn route_rows(route: &Route) -> Vec<Vec<String>> {
-    let mut versions: Vec<&str> = Vec::new();
     let with_traffic = route.traffic.iter().map(|traffic| traffic.version.as_str());
-    for version in with_traffic.chain(route.weights.iter().map(|weighted| weighted.version.as_str())) {
-        if !versions.contains(&version) {
-            versions.push(version);
-        }
-    }
+    let versions =
+        with_traffic.chain(route.weights.iter().map(|weighted| weighted.version.as_str())).unique();
     let row = |version: &str| {
         let version_traffic = || route.traffic.iter().filter(move |traffic| traffic.version == version);
         let sum = |count: fn(&VersionTraffic) -> u64| version_traffic().map(count).sum::<u64>().to_string();
@@ -336,7 +333,7 @@ fn route_rows(route: &Route) -> Vec<Vec<String>> {
             latency(newest.map_or(0.0, |traffic| traffic.latency_p99_us)),
         ]
     };
-    versions.into_iter().map(row).collect()
+    versions.map(row).collect()
 }
 
 fn weight_of(route: &Route, version: &str) -> String {
@@ -431,11 +428,6 @@ fn owner(route: &Route) -> String {
 /// Formats a time in µs or ms.
 pub(crate) fn micros(micros: f64) -> String {
     if micros >= 1_000.0 { format!("{:.2} ms", micros / 1_000.0) } else { format!("{micros:.0} µs") }
-}
-
-fn joined(ids: &[u64]) -> String {
-    let formatted: Vec<String> = ids.iter().map(u64::to_string).collect();
-    formatted.join(",")
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use futures::TryStreamExt;
+use itertools::Itertools;
 use maud::{Markup, html};
 use starling_api::rollout_text::{event, measure};
 use starling_proto::admin::{Rollout, RolloutHappening, RolloutHistoryRequest, WeightedVersion};
@@ -86,9 +87,5 @@ fn item(happening: &RolloutHappening, view: &PageContext) -> Markup {
 
 /// Returns a text such as `v8 75%, v9 25%`.
 pub(super) fn weights(weights: &[WeightedVersion]) -> String {
-    let formatted: Vec<String> = weights
-        .iter()
-        .map(|weighted| format!("{} {}", weighted.version, weight(weighted.weight_ppm)))
-        .collect();
-    formatted.join(", ")
+    weights.iter().map(|weighted| format!("{} {}", weighted.version, weight(weighted.weight_ppm))).join(", ")
 }

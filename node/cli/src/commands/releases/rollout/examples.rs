@@ -1,6 +1,7 @@
 //! `starling rollout examples`: shows requests of all nodes for which a shadow's response differed.
 
 use clap::Args;
+use itertools::Itertools;
 use starling_api::client::connection::admin;
 use starling_proto::admin::{ShadowExample, ShadowExamplesRequest, SilentNode, TensorExcerpt};
 
@@ -55,11 +56,8 @@ pub async fn run(server: &str, args: ExamplesArgs) -> Result<(), CliError> {
 }
 
 fn row(example: &ShadowExample, wide: bool) -> Vec<String> {
-    let differences: Vec<String> = example
-        .differences
-        .iter()
-        .map(|difference| format!("{}: {}", difference.output, difference.difference))
-        .collect();
+    let differences =
+        example.differences.iter().map(|it| format!("{}: {}", it.output, it.difference)).join("; ");
     let mut row = vec![
         example.decision.clone(),
         example.node_id.to_string(),
@@ -67,13 +65,11 @@ fn row(example: &ShadowExample, wide: bool) -> Vec<String> {
         example.shadow_version.clone(),
         example.epoch.to_string(),
         compared(example),
-        differences.join("; "),
+        differences,
     ];
     if wide {
         let tensors = [&example.inputs, &example.live_outputs, &example.shadow_outputs];
-        row.extend(
-            tensors.into_iter().map(|tensors| tensors.iter().map(excerpt).collect::<Vec<_>>().join(" ")),
-        );
+        row.extend(tensors.into_iter().map(|tensors| tensors.iter().map(excerpt).join(" ")));
     }
     row
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use itertools::Itertools;
 use maud::{Markup, html};
 use serde_json::Value;
 use starling_api::example_request::Snippets;
@@ -33,12 +34,8 @@ pub(super) struct TrialResponse {
 
 /// `body` is the JSON that was sent.
 pub(super) fn show(model: &Model, responses: &[TrialResponse], body: &str, view: &PageContext) -> Markup {
-    let mut names: Vec<&str> = Vec::new();
-    for output in responses.iter().flat_map(|response| &response.result).flat_map(|it| &it.outputs) {
-        if !names.contains(&output.name.as_str()) {
-            names.push(&output.name);
-        }
-    }
+    let outputs = responses.iter().flat_map(|response| &response.result).flat_map(|it| &it.outputs);
+    let names = outputs.map(|output| output.name.as_str()).unique().collect_vec();
 
     html! {
         div.scroll role="status" { table.predictions {
