@@ -1,6 +1,9 @@
-//! Quotes a user's text for SQL or the shell, and formats texts and counts for display.
+//! Quotes a user's text for SQL or the shell, and formats texts, lists and counts for display.
 
 use std::borrow::Cow;
+use std::fmt::Display;
+
+use itertools::Itertools;
 
 pub fn sql_string(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
@@ -25,6 +28,25 @@ pub fn shorten(text: &str, max: usize) -> Cow<'_, str> {
         return text.into();
     }
     text.chars().take(max.saturating_sub(1)).chain((max > 0).then_some('…')).collect()
+}
+
+/// Lists at most `max` names and counts the others, as in `a, b and 3 more`.
+pub fn list_first(names: impl IntoIterator<Item = impl Display>, max: usize) -> String {
+    let mut names = names.into_iter().fuse();
+    let first = names.by_ref().take(max).join(", ");
+    match names.count() {
+        0 => first,
+        more => format!("{first} and {more} more"),
+    }
+}
+
+/// Like [`list_first`], but with `separator` also before the count, as in `a; b; and 3 more`.
+pub fn join_first(parts: &[impl Display], max: usize, separator: &str) -> String {
+    let first = parts.iter().take(max).join(separator);
+    match parts.len().saturating_sub(max) {
+        0 => first,
+        more => format!("{first}{separator}and {more} more"),
+    }
 }
 
 /// Formats a count such as `2,000`.
@@ -59,6 +81,17 @@ mod tests {
         ] {
             assert_eq!(shorten(text, max), expected, "{text} {max}");
         }
+    }
+
+    #[test]
+    fn a_list_counts_only_what_it_leaves_out() {
+        let names = ["a", "b", "c"];
+        assert_eq!(
+            [1, 2, 3, 4].map(|max| list_first(names, max)),
+            ["a and 2 more", "a, b and 1 more", "a, b, c", "a, b, c"]
+        );
+        assert_eq!([2, 3].map(|max| join_first(&names, max, "; ")), ["a; b; and 1 more", "a; b; c"]);
+        assert_eq!([list_first([""; 0], 2), join_first(&[""; 0], 2, "; ")], ["", ""]);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use starling_domain::Signature;
 use starling_domain::codec::FEATURE_LEVEL_MIN;
 use starling_domain::models::{NameFinder, TensorSpec};
 use starling_domain::rollouts::{difference_at, newly_required};
-use starling_strings::shorten;
+use starling_strings::{join_first, shorten};
 use starling_tensors::names::are_same_name;
 
 /// Maximum number of differences that are described in full.
@@ -57,12 +57,7 @@ pub fn differences(old: &Signature, new: &Signature) -> String {
     let (old, new) = old.in_common_form(new);
     let mut changes = between("input", &old.inputs, &new.inputs);
     changes.extend(between("output", &old.outputs, &new.outputs));
-    let more = changes.len().saturating_sub(SPELT_OUT_MAX);
-    changes.truncate(SPELT_OUT_MAX);
-    if more > 0 {
-        changes.push(format!("and {more} more"));
-    }
-    changes.join(", ")
+    join_first(&changes, SPELT_OUT_MAX, ", ")
 }
 
 fn between(kind: &str, old: &[TensorSpec], new: &[TensorSpec]) -> Vec<String> {

@@ -14,6 +14,7 @@ use starling_domain::{LogTime, Resource, State};
 use starling_resources::all_of;
 use starling_resources::document::spec_of;
 use starling_resources::signals::{Per, Reading, describe_window, name_of};
+use starling_strings::list_first;
 
 use super::condition::{AlertCondition, Bound, ConditionTest, NoData};
 use super::episode::{AlertNotice, AlertState, AlertTiming, Episode, Evaluation, Transition, next};
@@ -248,9 +249,7 @@ fn first_notification(detail: &Detail, episode: &Episode) -> Option<u64> {
 
 /// Lists the first few names, and the number of the others.
 pub fn short_list(names: &[&str]) -> String {
-    let more = names.len().saturating_sub(NAMED_MAX);
-    let named = names[..names.len() - more].join(", ");
-    if more == 0 { named } else { format!("{named} and {more} more") }
+    list_first(names, NAMED_MAX)
 }
 
 /// Formats a time in RFC 3339, in whole seconds.

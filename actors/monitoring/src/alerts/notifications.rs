@@ -14,6 +14,7 @@ use starling_domain::{Event, LogIndex, ResourceEvent, WallTime};
 use starling_raft::log::history::HistoryRecord;
 use starling_resources::signals::ObjectRef;
 use starling_resources::{Kind, all_of};
+use starling_strings::join_first;
 
 use super::episode::{AlertNotice, Episode};
 use super::evaluator::short_list;
@@ -162,20 +163,14 @@ fn message(
         AlertNotice::IsOver => (" is resolved", "isOver", SubjectState::Over),
     };
     let title = format!("Alert {}{title_suffix}: {}", short_list(&names), short_list(&about));
-    let mut reasons: Vec<String> = alerts
-        .iter()
-        .take(REASONS_MAX)
-        .map(|entry| format!("{}: {}", entry.about, entry.episode.why))
-        .collect();
+    let reasons =
+        Vec::from_iter(alerts.iter().map(|entry| format!("{}: {}", entry.about, entry.episode.why)));
 
     // A single reason needs no subject in front of it, because the title names the subject.
-    if let [only] = alerts {
-        reasons = vec![only.episode.why.clone()];
-    }
-    if alerts.len() > REASONS_MAX {
-        reasons.push(format!("and {} more", alerts.len() - REASONS_MAX));
-    }
-    let reason = reasons.join("\n");
+    let reason = match alerts {
+        [only] => only.episode.why.clone(),
+        _ => join_first(&reasons, REASONS_MAX, "\n"),
+    };
     let severity = alerts.iter().map(|entry| entry.episode.severity).max().unwrap_or_default();
     let runbook = alerts.iter().find_map(|entry| entry.episode.runbook.clone());
     let mut labels =

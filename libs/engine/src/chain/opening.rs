@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use starling_domain::Signature;
 use starling_domain::models::TensorSpec;
+use starling_strings::list_first;
 
 use super::link::{Link, LinkError};
 use super::{ChainSession, OpenPart, PicklesInChain, in_step, pickles};
@@ -197,10 +198,5 @@ pub(super) fn describe(tensors: &[TensorSpec]) -> String {
     const LISTED_MAX: usize = 8;
     let describe =
         |spec: &TensorSpec| format!("'{}' ({} {:?})", spec.name, spec.data_type.name(), spec.shape);
-    let listed = Vec::from_iter(tensors.iter().take(LISTED_MAX).map(describe)).join(", ");
-    if tensors.len() > LISTED_MAX {
-        format!("{listed} and {} more", tensors.len() - LISTED_MAX)
-    } else {
-        listed
-    }
+    list_first(tensors.iter().map(describe), LISTED_MAX)
 }

@@ -1,6 +1,8 @@
 //! Names an output, or one element of each of its rows: `probabilities`, `probabilities[2]` or `probabilities[fraud]`.
 //! All settings that name an element take these forms.
 
+use starling_strings::list_first;
+
 /// Prefix of a class that would otherwise be read as a position.
 const CLASS_PREFIX: &str = "class=";
 /// Maximum number of classes that a message lists.
@@ -101,9 +103,7 @@ pub fn are_numbered(classes: &[String]) -> bool {
 }
 
 pub fn listed(names: &[String]) -> String {
-    let formatted = Vec::from_iter(names.iter().take(LISTED_MAX).map(|name| name.escape_debug().to_string()));
-    let more = names.len() - formatted.len();
-    if more == 0 { formatted.join(", ") } else { format!("{} and {more} more", formatted.join(", ")) }
+    list_first(names.iter().map(|name| name.escape_debug()), LISTED_MAX)
 }
 
 #[cfg(test)]

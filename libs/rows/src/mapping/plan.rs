@@ -5,6 +5,7 @@ use std::collections::{HashMap, HashSet};
 
 use datafusion::arrow::datatypes::{DataType, FieldRef};
 use starling_reason::Reason;
+use starling_strings::list_first;
 use starling_tensors::missing::{SENT_INPUT, Substitute};
 use starling_tensors::names::NameIndex;
 
@@ -511,12 +512,7 @@ fn kind_of(data_type: &DataType) -> Kind {
 }
 
 pub fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    let names: Vec<&str> = names.collect();
-    let formatted = names[..names.len().min(NAMES_DISPLAYED)].join(", ");
-    match names.len().saturating_sub(NAMES_DISPLAYED) {
-        0 => formatted,
-        more => format!("{formatted} and {more} more"),
-    }
+    list_first(names, NAMES_DISPLAYED)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use starling_domain::models::DataType;
 use starling_proto::inference::ModelInferRequest;
 use starling_serving::request_schema::{Presence, RequestField, RequestSchema};
+use starling_strings::list_first;
 use starling_tensors::json_column::JsonColumn;
 use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::names::NameIndex;
@@ -219,12 +220,7 @@ fn choose_matrix_or_columns(
 }
 
 fn listed<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    let names: Vec<&str> = names.map(shortened).collect();
-    let formatted = names[..names.len().min(LISTED_MAX)].join(", ");
-    match names.len().saturating_sub(LISTED_MAX) {
-        0 => formatted,
-        more => format!("{formatted} and {more} more"),
-    }
+    list_first(names.map(shortened), LISTED_MAX)
 }
 
 /// Reads the `values` of a message's fields. The model and the version of the request are left empty.

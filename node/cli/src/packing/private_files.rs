@@ -7,6 +7,7 @@ use std::path::Path;
 
 use starling_engine::bundle::{Contents, GitIgnore, IGNORE_FILE, IgnoreRules};
 use starling_engine::{SAMPLE_TABLES, prediction_tables};
+use starling_strings::list_first;
 
 use crate::CliError;
 
@@ -75,11 +76,11 @@ pub(super) fn check(
 
     let mut reasons = Vec::new();
     if !secrets.is_empty() {
-        reasons.push(format!("{} may hold secrets", listed(&secrets)));
+        reasons.push(format!("{} may hold secrets", list_first(&secrets, NAMES_MAX)));
     }
     if !tables.is_empty() {
         let plural = if tables.len() == 1 { "" } else { "s" };
-        reasons.push(format!("Git ignores the table{plural} {}", listed(&tables)));
+        reasons.push(format!("Git ignores the table{plural} {}", list_first(&tables, NAMES_MAX)));
     }
     if reasons.is_empty() {
         return Ok(());
@@ -90,13 +91,6 @@ pub(super) fn check(
         folder.join(IGNORE_FILE).display(),
         Vec::from_iter(rules_for(&secrets.into_iter().chain(tables).collect(), names)).join("\n"),
     )))
-}
-
-fn listed(names: &[&str]) -> String {
-    match names.split_at_checked(NAMES_MAX) {
-        Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
 }
 
 /// Returns rules that match the `refused` files, and no other file of `all`.

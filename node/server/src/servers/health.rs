@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
+use starling_strings::join_first;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthService as TonicHealthService;
@@ -119,13 +120,8 @@ pub(super) fn not_ready_reason(node: &Node) -> Option<String> {
 }
 
 /// Names the versions that no node serves, in one line. `None` if there are none.
-pub(super) fn describe_missing(missing: &[impl ToString]) -> Option<String> {
-    let named: Vec<String> = missing.iter().take(MISSING_NAMED_MAX).map(ToString::to_string).collect();
-    let further = match missing.len() - named.len() {
-        0 => String::new(),
-        further => format!("; and {further} more"),
-    };
-    (!named.is_empty()).then(|| format!("{}{further}", named.join("; ")))
+pub(super) fn describe_missing(missing: &[impl std::fmt::Display]) -> Option<String> {
+    (!missing.is_empty()).then(|| join_first(missing, MISSING_NAMED_MAX, "; "))
 }
 
 #[cfg(test)]

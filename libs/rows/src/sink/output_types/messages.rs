@@ -3,6 +3,7 @@
 
 use datafusion::arrow::datatypes::DataType;
 use starling_reason::Reason;
+use starling_strings::list_first;
 
 use crate::database::ExportLosses;
 use crate::typing::shortened;
@@ -14,13 +15,9 @@ const REMEDIES: &str =
 
 /// `text` builds the message around a phrase such as `columns 'a', 'b'`.
 fn about(columns: &[&String], are_named: bool, text: impl Fn(&str) -> String) -> Reason {
-    let names =
-        Vec::from_iter(columns.iter().take(NAMES_MAX).map(|it| format!("'{}'", shortened(it)))).join(", ");
-    let message = text(&match columns.len() {
-        1 => format!("column {names}"),
-        count if count <= NAMES_MAX => format!("columns {names}"),
-        count => format!("columns {names} and {} more", count - NAMES_MAX),
-    });
+    let names = list_first(columns.iter().map(|it| format!("'{}'", shortened(it))), NAMES_MAX);
+    let plural = if columns.len() == 1 { "" } else { "s" };
+    let message = text(&format!("column{plural} {names}"));
     if are_named {
         return message.into();
     }

@@ -12,6 +12,7 @@ use starling_domain::{
     Command, Model, ModelCommand, RolloutCommand, RolloutName, State, Version, VersionRef,
 };
 use starling_serving::request_schema::{Presence, RequestSchema};
+use starling_strings::join_first;
 
 use super::recent_fields::{self, ClusterFieldCounts, WINDOW_TEXT};
 use super::signature_compatibility::require_one_column_order;
@@ -303,8 +304,5 @@ pub(crate) async fn check_deletion(running: &RunningNode, caller: &Caller, comma
 }
 
 pub(super) fn listed(items: &[String]) -> String {
-    match items.len().saturating_sub(NAMED_MAX) {
-        0 => items.join(", "),
-        more => format!("{}, and {more} more", items[..NAMED_MAX].join(", ")),
-    }
+    join_first(items, NAMED_MAX, ", ")
 }

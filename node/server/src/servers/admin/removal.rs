@@ -15,6 +15,7 @@ use starling_raft::cluster_node::{ClusterNode, LastCopy};
 use starling_raft::consensus::ProposeError;
 use starling_raft::membership::{LoggedRows, removal};
 use starling_resources::peer_health::{staying, unreachable_reason, while_healthy};
+use starling_strings::list_first;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
@@ -216,14 +217,14 @@ fn at_risk(member: NodeId, UnreplicatedData { log, versions, events }: &Unreplic
         let copy = newest_copy_time(log).map(|time| format!(" (the newest complete copy is from {time})"));
         risks.push(format!(
             "{reason}, so logged predictions and labels of {} may be lost{}",
-            listed(&log.models),
+            list_first(&log.models, NAMED_MAX),
             copy.unwrap_or_default()
         ));
     }
     if !versions.is_empty() {
         risks.push(format!(
             "no other running node has the files of {}; they may be lost with node {member}",
-            listed(versions)
+            list_first(versions, NAMED_MAX)
         ));
     }
     if !events.is_empty() {
@@ -236,15 +237,6 @@ fn at_risk(member: NodeId, UnreplicatedData { log, versions, events }: &Unreplic
 fn newest_copy_time(log: &LogHoldings) -> Option<Timestamp> {
     let seconds = log.newest_copy?.at.as_unix_micros() / 1_000_000;
     if seconds == 0 { None } else { Timestamp::from_second(seconds.cast_signed()).ok() }
-}
-
-fn listed<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
-    let mut names = names.into_iter().map(String::as_str);
-    let first = Vec::from_iter(names.by_ref().take(NAMED_MAX)).join(", ");
-    match names.count() {
-        0 => first,
-        more => format!("{first} and {more} more"),
-    }
 }
 
 fn only_voter(member: NodeId) -> Status {

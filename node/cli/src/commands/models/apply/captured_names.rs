@@ -12,6 +12,7 @@ use starling_resources::document::spec;
 use starling_resources::pass_through::PassThrough;
 use starling_resources::ranking::Ranking;
 use starling_resources::{Document, Kind};
+use starling_strings::join_first;
 
 use super::super::captured_names;
 use super::early_writes::take_back;
@@ -106,14 +107,10 @@ impl<'a> NameCheck<'a> {
             return Ok(None);
         }
 
-        let mut listed = Vec::from_iter(fields.iter().take(LISTED_FIELDS_MAX).cloned());
-        if fields.len() > LISTED_FIELDS_MAX {
-            listed.push(format!("and {} more", fields.len() - LISTED_FIELDS_MAX));
-        }
         let descriptions = Vec::from_iter(problems.into_iter().map(|problem| problem.description));
         Ok(Some(CliError::Local(format!(
             "capture {model} was not applied. The model's fields are {}.\n{}",
-            listed.join(", "),
+            join_first(&fields, LISTED_FIELDS_MAX, ", "),
             descriptions.join("\n")
         ))))
     }

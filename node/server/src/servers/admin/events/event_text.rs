@@ -15,6 +15,7 @@ use starling_monitoring::inference_log::drift::drift_reference::DriftReference;
 use starling_resources::Kind;
 use starling_rollouts::rollout::plan::outcome_name;
 use starling_rollouts::rollout::quality_gate::verdict_text;
+use starling_strings::join_first;
 
 /// Maximum number of list items, such as status updates, that one line shows. The others are only counted.
 const NAMED_MAX: usize = 3;
@@ -396,9 +397,7 @@ fn after_colon(reason: &str) -> String {
 
 /// Joins the first few parts, and counts the others.
 fn join_first_few(parts: impl ExactSizeIterator<Item = String>) -> String {
-    let more = parts.len().saturating_sub(NAMED_MAX);
-    let named = parts.take(NAMED_MAX).collect::<Vec<_>>().join("; ");
-    if more == 0 { named } else { format!("{named}; and {more} more") }
+    join_first(&Vec::from_iter(parts), NAMED_MAX, "; ")
 }
 
 fn count(count: usize, singular: &str) -> String {
