@@ -644,18 +644,17 @@ async fn score_part(
     };
 
     score(source, scorer, threads, &mut writer).await.map_err(with_column_name)?;
-    let PartWriter { sink, rows, .. } = writer;
     plan.require_unchanged(part).await?;
     if let Some(log) = &log {
         log.finish()?;
     }
 
-    if let Some((sink, layout)) = sink {
+    if let Some((sink, layout)) = writer.sink.take() {
         sink.finish().await.map_err(with_column_name)?;
         layout.notice().inspect(|notice| crate::log(notice));
     }
 
-    finish_part(batch, part_name, rows, &quarantine, &warning, log.as_deref()).await
+    writer.into_output(&warning, log.as_deref()).await
 }
 
 /// Returns the types of the `kept` columns, and a warning about them, which may be empty.
@@ -680,32 +679,6 @@ async fn part_types(
     }
 }
 
-/// Stages the bad rows of a part whose output is finished, and builds its result.
-async fn finish_part(
-    batch: &BatchJob,
-    part_name: &str,
-    rows: u64,
-    quarantine: &Quarantine,
-    warning: &str,
-    log: Option<&JobLog>,
-) -> Result<TaskOutput, Failure> {
-    // SQLite allows one writer at a time, so the bad rows are staged only after the output is finished.
-    if let Some(bad) = quarantine.finish()? {
-        sink::stage_bad_rows(&batch.target, &batch.run, part_name, bad).await?;
-    }
-
-    let warnings = [warning].into_iter().chain(log.iter().flat_map(|log| &log.warnings).map(String::as_str));
-    let warning = Vec::from_iter(warnings.filter(|it| !it.is_empty())).join(". Also, ");
-    let unknown_categories = UnknownCategories(quarantine.passed().unknown_categories());
-    Ok(TaskOutput::Scored {
-        rows,
-        bad_rows: quarantine.count(),
-        first_bad_rows: quarantine.first_places(),
-        unknown_categories,
-        warning,
-    })
-}
-
 /// Returns a hook that reports the rows of each batch to the node. `from` is the first row that is scored.
 fn report_batches(from: u64) -> BatchHook {
     Box::new(move |rows| emit(&WorkerEvent::BatchStarted { from: from + rows.start, to: from + rows.end }))
@@ -722,6 +695,30 @@ struct PartWriter<'a> {
     rows: u64,
     quarantine: &'a Quarantine,
     reported_at: Instant,
+}
+
+impl PartWriter<'_> {
+    /// Stages the bad rows of a part whose output is finished, and builds its result.
+    async fn into_output(self, warning: &str, log: Option<&JobLog>) -> Result<TaskOutput, Failure> {
+        let Self { batch, part, rows, quarantine, .. } = self;
+
+        // SQLite allows one writer at a time, so the bad rows are staged only after the output is finished.
+        if let Some(bad) = quarantine.finish()? {
+            sink::stage_bad_rows(&batch.target, &batch.run, part, bad).await?;
+        }
+
+        let warnings =
+            [warning].into_iter().chain(log.iter().flat_map(|log| &log.warnings).map(String::as_str));
+        let warning = Vec::from_iter(warnings.filter(|it| !it.is_empty())).join(". Also, ");
+        let unknown_categories = UnknownCategories(quarantine.passed().unknown_categories());
+        Ok(TaskOutput::Scored {
+            rows,
+            bad_rows: quarantine.count(),
+            first_bad_rows: quarantine.first_places(),
+            unknown_categories,
+            warning,
+        })
+    }
 }
 
 impl RowReceiver for PartWriter<'_> {

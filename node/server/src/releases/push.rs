@@ -7,8 +7,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use starling_domain::models::{
-    INHERITANCE_SINCE, InputForms, Notes, Origin, OutputClasses, PROVENANCE_SINCE, Provenance,
-    VersionSettings,
+    INHERITANCE_SINCE, Notes, Origin, OutputClasses, PROVENANCE_SINCE, Provenance, VersionSettings,
 };
 use starling_domain::{
     ArtifactDigest, Command, FeatureLevel, ModelCommand, ModelName, Ordinal, Phase, RequestId, Signature,
@@ -83,34 +82,20 @@ pub(crate) async fn add_version(
 ) -> Result<PushVersionResponse> {
     let running = node.running()?;
     let file = upload.flushed_path().await?;
-    let Inspection {
-        signature,
-        notice,
-        speed_note,
-        process_bytes,
-        native_bytes,
-        packages,
-        is_remote,
-        is_detector,
-        contract,
-        json_outputs,
-        stated_order,
-        input_forms,
-        classes,
-    } = inspect_upload(node, &announced, file, check_kind).await?;
+    let mut inspection = inspect_upload(node, &announced, file, check_kind).await?;
 
     let state = running.consensus.applied().state;
-    let classes = output_classes::entries_to_store(&classes);
+    let classes = output_classes::entries_to_store(&inspection.classes);
     let ranking = Ranking::from_model(&state, announced.model.as_str());
     let ranking_notice = ranking
-        .map_or(Ok(None), |ranking| ranking.check_version(&signature, &classes))
+        .map_or(Ok(None), |ranking| ranking.check_version(&inspection.signature, &classes))
         .map_err(|reason| {
             OperationError::InvalidArgument(format!(
                 "the model has `rank`, and this version cannot be ranked: {reason}"
             ))
         })?;
 
-    let notice = notice.unwrap_or_default();
+    let notice = inspection.notice.take().unwrap_or_default();
     if !notice.is_empty() {
         let label = announced.label.as_ref().map(ToString::to_string);
         tracing::info!(model = %announced.model, label, "{notice}");
@@ -125,27 +110,20 @@ pub(crate) async fn add_version(
     let origin = announced.origin.clone();
 
     // A *contract* is the request and response shape of a remote service. A local version may inherit it.
-    let contract =
-        if is_remote { contract } else { inherited_contract(&state, announced.model.as_str(), &signature) };
-    let column_order = announced.column_order(&state, &signature, stated_order.clone(), is_remote);
-    let order_notice = (!stated_order.is_empty() && stated_order != column_order).then(|| {
+    if !inspection.is_remote {
+        inspection.contract = inherited_contract(&state, announced.model.as_str(), &inspection.signature);
+    }
+    let Inspection { process_bytes, native_bytes, is_remote, .. } = inspection;
+    let stated_order = &inspection.stated_order;
+    let column_order = announced.column_order(&state, &inspection.signature, stated_order.clone(), is_remote);
+    let order_notice = (!stated_order.is_empty() && *stated_order != column_order).then(|| {
         format!(
             "rows without names keep the order of the live version, {}; to change it together with the callers, \
              release with --default-settings",
             column_order.join(",")
         )
     });
-    let contents = Contents {
-        digest,
-        size_bytes,
-        signature,
-        packages,
-        contract,
-        json_outputs,
-        column_order,
-        input_forms,
-        is_detector,
-    };
+    let contents = Contents { digest, size_bytes, column_order, inspection };
     let pushed = register(running, caller, announced, contents).await?;
     let origin_notice = match origin {
         Some(origin) => store_origin(running, caller, &pushed, origin).await,
@@ -157,7 +135,7 @@ pub(crate) async fn add_version(
     let shortage = lack_of_memory(running, &pushed.model, |ordinal| ordinal.get() == pushed.ordinal);
     let notices = [replaced, notice, order_notice, ranking_notice, origin_notice, size_notice, shortage];
     let notice = notices.into_iter().flatten().collect::<Vec<_>>().join("; ");
-    Ok(PushVersionResponse { notice, speed_note: speed_note.unwrap_or_default(), ..pushed })
+    Ok(PushVersionResponse { notice, ..pushed })
 }
 
 /// Records where a version came from. Returns a notice if that fails, because the version is registered
@@ -388,13 +366,8 @@ fn inspect_unpacked(
 struct Contents {
     digest: ArtifactDigest,
     size_bytes: u64,
-    signature: Signature,
-    packages: Option<String>,
-    contract: Option<String>,
-    json_outputs: Vec<String>,
     column_order: Vec<String>,
-    input_forms: InputForms,
-    is_detector: bool,
+    inspection: Inspection,
 }
 
 async fn register(
@@ -403,17 +376,7 @@ async fn register(
     announced: PushMetadata,
     contents: Contents,
 ) -> Result<PushVersionResponse> {
-    let Contents {
-        digest,
-        size_bytes,
-        signature,
-        packages,
-        contract,
-        json_outputs,
-        column_order,
-        input_forms,
-        is_detector,
-    } = contents;
+    let Contents { digest, size_bytes, column_order, inspection } = contents;
     let PushMetadata { model, label, settings, request_id, notes, .. } = announced;
     let has_provenance = supported_level(&running.consensus.applied().state) >= PROVENANCE_SINCE;
     let provenance = has_provenance.then(|| Provenance {
@@ -426,15 +389,15 @@ async fn register(
         label: label.clone(),
         digest,
         size_bytes,
-        signature,
+        signature: inspection.signature,
         settings,
-        packages,
-        contract,
-        json_outputs: json_outputs.into(),
+        packages: inspection.packages,
+        contract: inspection.contract,
+        json_outputs: inspection.json_outputs.into(),
         column_order: column_order.into(),
-        input_forms: input_forms.into(),
+        input_forms: inspection.input_forms.into(),
         provenance: provenance.map(Box::new),
-        is_detector,
+        is_detector: inspection.is_detector,
     };
 
     let consensus = &running.consensus;
@@ -465,6 +428,6 @@ async fn register(
         log_index: accepted.log_index.get(),
         changed: accepted.changed,
         notice: String::new(),
-        speed_note: String::new(),
+        speed_note: inspection.speed_note.unwrap_or_default(),
     })
 }
