@@ -220,8 +220,3 @@ fn run_node(
     large_messages.shutdown_background();
     outcome
 }
-
-/// Time that a clean stop may take after `shutdown_delay`.
-fn grace(settings: &Settings) -> Duration {
-    settings.shutdown_grace
-}

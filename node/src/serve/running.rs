@@ -37,7 +37,7 @@ use super::component_configs::{
 use super::listen::Listeners;
 use super::stop::{SignalListener, StopSignal, hand_over, stop};
 use super::tls::NodeTls;
-use super::{ExitAction, StartupError, grace, job_places, non_voting, non_voting_dir};
+use super::{ExitAction, StartupError, job_places, non_voting, non_voting_dir};
 use crate::ready_file::{self, ReadyFile};
 
 /// Number of connections for forwarded predictions that may wait until the data plane has started. Beyond it,
@@ -203,7 +203,7 @@ async fn prepare_stop(
     reason: &StopReason,
 ) -> Instant {
     node.leave();
-    let grace = grace(&node.settings);
+    let grace = node.settings.shutdown_grace;
     let mut deadline = Instant::now() + grace;
     let signal = match reason {
         StopReason::Signalled(signal) => Some(*signal),
@@ -292,7 +292,7 @@ async fn join(
         Ok(inference) => inference,
         Err(error) => {
             tracing::error!(%error, "inference cannot be started");
-            cluster.shutdown(grace(&node.settings)).await;
+            cluster.shutdown(node.settings.shutdown_grace).await;
             return Err(Ok(exit::FAILED));
         }
     };
@@ -333,8 +333,8 @@ async fn join(
                 error,
                 "cannot start the tasks for resources, rollouts, feedback or the inference log"
             );
-            inference.shutdown(grace(&node.settings)).await;
-            cluster.shutdown(grace(&node.settings)).await;
+            inference.shutdown(node.settings.shutdown_grace).await;
+            cluster.shutdown(node.settings.shutdown_grace).await;
             Err(Ok(exit::FAILED))
         }
     }

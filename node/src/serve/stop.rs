@@ -9,7 +9,7 @@ use starling_server::servers::HealthReporter;
 use starling_server::servers::handover::{self, Departure};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::{StartupError, grace, non_voting};
+use super::{StartupError, non_voting};
 
 /// Metrics are still served while the rest stops. This is the time for their last responses, which are short.
 const METRICS_GRACE: Duration = Duration::from_millis(200);
@@ -67,7 +67,7 @@ fn hand_over_limit(delay: Duration, grace: Duration) -> Duration {
 /// Hands over the roles that other nodes depend on, while the node still serves: leadership, its vote and its
 /// models. Also copies its data. Takes at least `delay`.
 pub(super) async fn hand_over(node: &Node, delay: Duration) {
-    let limit = hand_over_limit(delay, grace(&node.settings));
+    let limit = hand_over_limit(delay, node.settings.shutdown_grace);
     let Ok(running) = node.running() else { return };
     let departure = if node.settings.non_voting { Departure::Leave } else { Departure::Stop };
     let data = async {
@@ -89,7 +89,7 @@ pub(super) async fn stop(
     deadline: Instant,
     departure: Option<Departure>,
 ) {
-    let grace = grace(&node.settings);
+    let grace = node.settings.shutdown_grace;
     let hands_over_inference_log = match (departure, node.running()) {
         (Some(departure), Ok(running)) => departure.includes_log(running),
         _ => false,

@@ -23,7 +23,7 @@ use super::session_pool::{Processes, SessionPool, processes_max};
 use crate::batching::oversize::SplitRequest;
 use crate::batching::row_influence::RowInfluence;
 use crate::batching::single_row_models::{RowBatching, row_ranges};
-use crate::bundle::{ModelKind, PythonModelFormat};
+use crate::bundle::{ModelKind, has_saved_model};
 use crate::devices::Device;
 use crate::explanations::{Attribution, Explainer, ModelRunner};
 use crate::gpu::gpu_options::{GpuOptions, WITHOUT_EFFECT};
@@ -132,7 +132,7 @@ impl LocalModel {
         let is_chain = kind.is_some_and(ModelKind::is_chain);
         let python = if kind.is_some_and(ModelKind::needs_python) { runtime.python() } else { None };
         let declared = max_batch.or_else(|| python?.declared_rows);
-        let is_saved_model = python.is_some() && !is_chain && has_saved_format(path);
+        let is_saved_model = python.is_some() && !is_chain && has_saved_model(path);
         let threads = if is_saved_model { runs.clamp(1, SAVED_MODEL_THREADS_MAX) } else { 1 };
         let settings = VersionSettings {
             max_batch: declared.unwrap_or(0),
@@ -609,13 +609,6 @@ fn further_processes(
         count_max: processes_max(wanted, process_bytes, crate::process::memory::memory_bytes()),
         single_process_until: Instant::now() + started.elapsed(),
     }
-}
-
-fn has_saved_format(path: &Path) -> bool {
-    matches!(
-        PythonModelFormat::new(path),
-        Ok(Some(PythonModelFormat::File(..) | PythonModelFormat::Steps(_)))
-    )
 }
 
 fn warnings_for(session: &ModelSession, path: &Path, device: Device) -> Vec<String> {

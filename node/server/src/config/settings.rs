@@ -91,6 +91,7 @@ pub struct Settings {
     pub shadow_examples_max: u64,
     pub traffic_report_interval: Duration,
     pub admin_timeout: Duration,
+    /// Time that a clean stop may take after `shutdown_delay`.
     pub shutdown_grace: Duration,
     pub shutdown_delay: Duration,
     pub feedback_horizon: Duration,

@@ -15,6 +15,7 @@ use starling_domain::{
     RouteCommand, State, VersionRef,
 };
 use starling_proto::admin::WriteResponse;
+use starling_rollouts::rollout::plan;
 use starling_serving::placement::availability::{Availability, PlacementView, TrafficChange, pending_weight};
 use starling_serving::placement::readiness_view::ReadinessView;
 use starling_serving::routing::routing_table::VersionId;
@@ -68,7 +69,7 @@ fn remaining_rules(state: &State, command: &Command) -> Option<String> {
         let loses_traffic = |label: &str| {
             let mut losers =
                 before.weights.iter().filter(|(ordinal, _)| pending_weight(route, *ordinal) == 0);
-            losers.any(|(ordinal, _)| self::label(model, *ordinal) == label)
+            losers.any(|(ordinal, _)| plan::label(model, *ordinal) == label)
         };
         route_text::remaining_rules(&route_out::route(model, route), loses_traffic)
     })
@@ -254,7 +255,7 @@ async fn in_place(
         _ => format!("it is not loaded after {:?} (config key `load_timeout`)", node.settings.load_timeout),
     };
 
-    let label = label(&model, ordinal);
+    let label = plan::label(&model, ordinal);
     tracing::warn!(
         model = name,
         version = label,
@@ -372,13 +373,9 @@ fn refusal(model: &Model, ordinal: Ordinal, reason: &str) -> OperationError {
     OperationError::FailedPrecondition(format!(
         "version '{}' of model '{}' cannot serve requests, so the traffic stays as it is: {reason}; with \
          `route set` and `rollout promote`, `abort` or `undo`, {OVERRIDE}",
-        label(model, ordinal),
+        plan::label(model, ordinal),
         model.name
     ))
-}
-
-fn label(model: &Model, ordinal: Ordinal) -> String {
-    starling_rollouts::rollout::plan::label(model, ordinal)
 }
 
 fn id_of(model: &Model, ordinal: Ordinal) -> VersionId {
