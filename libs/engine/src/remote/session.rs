@@ -126,8 +126,11 @@ impl RemoteSession {
         }
 
         let kinds = vec![OutputKind::Tensor; map.len()];
-        let sources = map.iter().map(|mapped| &mapped.from).unique();
-        let sources = if has_map { sources.cloned().collect() } else { Vec::new() };
+        let sources = if has_map {
+            map.iter().map(|mapped| mapped.from.clone()).unique().collect()
+        } else {
+            Vec::new()
+        };
         let version = Arc::new(RemoteVersion {
             link,
             declared,

@@ -22,6 +22,7 @@ use datafusion::prelude::DataFrame;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use indexmap::IndexSet;
+use itertools::Itertools;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as StorePath;
 use object_store::{ObjectStore, ObjectStoreExt};
@@ -207,10 +208,7 @@ impl LogFiles {
     /// Error messages begin with `setting`, the option in which the user gave the name.
     pub(crate) fn find(&self, setting: &str, wanted: &str) -> Result<LogField, RowsError> {
         let names = |column: &str| {
-            let mut names: Vec<&str> = self.fields_of(column).into_iter().map(|(name, _)| name).collect();
-            names.sort_unstable();
-            names.dedup();
-            names
+            self.fields_of(column).into_iter().map(|(name, _)| name).sorted_unstable().dedup().collect_vec()
         };
 
         let inside = |column: &str, name: &str| {

@@ -11,6 +11,7 @@ use datafusion::sql::sqlparser::ast::{
     SelectItemQualifiedWildcardKind, SetExpr, Statement, TableFactor, VisitMut, VisitorMut,
     visit_expressions, visit_expressions_mut,
 };
+use itertools::Itertools;
 
 use super::column_names;
 use super::flattening::{StarField, Stars};
@@ -104,10 +105,7 @@ impl WildcardExpander<'_> {
             }
         }
         let names: Vec<Option<String>> = items.iter().map(|item| self.result_name(select, item)).collect();
-        let mut counts: HashMap<&Option<String>, usize> = HashMap::new();
-        for name in &names {
-            *counts.entry(name).or_default() += 1;
-        }
+        let counts = names.iter().counts();
         for (item, name) in items.iter_mut().zip(&names) {
             // Two columns must not have the same name.
             let is_free = counts[&name] == 1;

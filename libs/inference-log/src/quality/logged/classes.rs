@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use itertools::Itertools;
 use starling_statistics::quality::class_names::as_flag;
 
 use super::codes::NONE;
@@ -149,10 +150,7 @@ pub(super) fn respelled(labels: &[String], classes: &[String]) -> Vec<String> {
 }
 
 pub(super) fn sorted<'a>(classes: impl IntoIterator<Item = &'a String>) -> Vec<String> {
-    let mut classes: Vec<String> = classes.into_iter().cloned().collect();
-    classes.sort_by(|one, other| by_value(one, other));
-    classes.dedup();
-    classes
+    classes.into_iter().sorted_by(|one, other| by_value(one, other)).dedup().cloned().collect()
 }
 
 fn indexes(count: usize) -> Vec<String> {

@@ -4,10 +4,10 @@
 //! above the table and footnotes below it are tolerated.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::io::Read;
 
 use csv::ReaderBuilder;
+use itertools::Itertools;
 
 use super::rewritten::{RewritingReader, Style};
 use crate::number_format::any_number;
@@ -142,10 +142,7 @@ fn layout(lines: &str, delimiter: u8, style: Style, is_stated: bool) -> Option<C
     let with_numbers = records.iter().filter(|record| has_number(record)).count();
     let is_numeric = with_numbers * 4 >= records.len();
     let votes_on_width = |record: &Record| !is_numeric || has_number(record);
-    let mut widths: BTreeMap<usize, usize> = BTreeMap::new();
-    for record in records.iter().filter(|record| votes_on_width(record)) {
-        *widths.entry(record.len()).or_default() += 1;
-    }
+    let widths = records.iter().filter(|record| votes_on_width(record)).counts_by(|record| record.len());
 
     let (width, _) = widths.into_iter().max_by_key(|(width, count)| (*count, *width))?;
     let fits = |record: &&Record| has_width(record, width);
