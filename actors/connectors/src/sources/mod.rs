@@ -37,15 +37,20 @@ const FETCH_TIMEOUT: Duration = Duration::from_hours(12);
 const SOURCE_FORMATS: &str = "a source is mlflow:MODEL@ALIAS, mlflow:MODEL/VERSION, hf:OWNER/NAME@REVISION/FILE, s3://…, gs://…, az://… or https://…";
 
 /// The location of a model, as users write it: `mlflow:churn@champion`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// `Display` writes the source without credentials.
+#[derive(Debug, Clone, PartialEq, Eq, strum::Display)]
 pub enum ModelSource {
     /// A model of MLflow's registry.
+    #[strum(to_string = "mlflow:{0}")]
     Mlflow(RegisteredModel),
     /// A file, a folder or all of a repository on Hugging Face.
+    #[strum(to_string = "hf:{0}")]
     HuggingFace(Repository),
     /// A file or folder in a bucket.
+    #[strum(to_string = "{0}")]
     Bucket(String),
     /// A file of a web server.
+    #[strum(to_string = "{0}")]
     Web(WebFile),
 }
 
@@ -196,18 +201,6 @@ impl ModelSource {
             *data_files = names.to_vec();
         }
         Ok(resolved)
-    }
-}
-
-/// Writes the source without credentials.
-impl fmt::Display for ModelSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Mlflow(model) => write!(f, "mlflow:{model}"),
-            Self::HuggingFace(repository) => write!(f, "hf:{repository}"),
-            Self::Bucket(address) => f.write_str(address),
-            Self::Web(file) => file.fmt(f),
-        }
     }
 }
 

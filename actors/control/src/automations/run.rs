@@ -77,8 +77,9 @@ pub struct PushedVersion {
     pub ordinal: u64,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "camelCase")]
+#[strum(serialize_all = "lowercase")]
 pub enum RunState {
     #[default]
     Running,
@@ -118,11 +119,7 @@ pub struct AutomationPause {
 
 impl RunState {
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Running => "running",
-            Self::Done => "done",
-            Self::Failed => "failed",
-        }
+        self.into()
     }
 }
 
@@ -167,4 +164,17 @@ pub(super) fn update_run(automation: &Resource, stored: &RunRecord, run: &Automa
 
 fn is_zero(number: &u32) -> bool {
     *number == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn states_keep_their_names() {
+        assert_eq!(
+            [RunState::Running, RunState::Done, RunState::Failed].map(RunState::name),
+            ["running", "done", "failed"]
+        );
+    }
 }

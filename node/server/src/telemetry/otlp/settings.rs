@@ -20,7 +20,8 @@ const EXPECTED_MILLISECONDS: &str = "a number of milliseconds above 0";
 const EXPECTED_BOOLEAN: &str = "true or false";
 const QUEUE_SIZE_MAX: usize = 1 << 20;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub(super) enum TelemetrySignal {
     Traces,
     Metrics,
@@ -86,11 +87,7 @@ pub(super) struct OtlpSettings {
 impl TelemetrySignal {
     /// Name in paths, logs and metrics.
     pub(super) fn name(self) -> &'static str {
-        match self {
-            Self::Traces => "traces",
-            Self::Metrics => "metrics",
-            Self::Logs => "logs",
-        }
+        self.into()
     }
 
     pub(super) fn path(self) -> String {
@@ -547,5 +544,11 @@ mod tests {
                 "OTEL_METRIC_EXPORT_INTERVAL is ignored, because it is not a number of milliseconds above 0",
             ]
         );
+    }
+
+    #[test]
+    fn signals_keep_their_names() {
+        let signals = [TelemetrySignal::Traces, TelemetrySignal::Metrics, TelemetrySignal::Logs];
+        assert_eq!(signals.map(TelemetrySignal::name), ["traces", "metrics", "logs"]);
     }
 }
