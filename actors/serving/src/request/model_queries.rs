@@ -266,11 +266,8 @@ impl Inference {
 
     /// Nodes that are known to have the version loaded and warm.
     pub fn loaded_on(&self, model: &str, ordinal: u64) -> Vec<NodeId> {
-        let table = self.inner.routing.table();
-        let Some(version) = table.model(model).and_then(|model| model.version(Ordinal::new(ordinal))) else {
-            return Vec::new();
-        };
-        self.inner.board.view().holders(version.id).iter().map(|holder| holder.node_id).collect()
+        let Some(id) = self.version_id(model, ordinal) else { return Vec::new() };
+        self.inner.board.view().holders(id).iter().map(|holder| holder.node_id).collect()
     }
 
     /// Whether the version is unloaded because it has had no requests, or has been evicted for others.
@@ -304,27 +301,20 @@ impl Inference {
 
     /// Explains why a loaded version is not batched and how to change that.
     pub fn batching_notice(&self, model: &str, ordinal: u64) -> Option<String> {
-        let table = self.inner.routing.table();
-        let version = table.model(model)?.version(Ordinal::new(ordinal))?;
-        self.inner.board.view().batching_notice(version.id).map(str::to_owned)
+        let id = self.version_id(model, ordinal)?;
+        self.inner.board.view().batching_notice(id).map(str::to_owned)
     }
 
     /// The versions of Python and of the packages of a loaded Python model; one list for each kind of node.
     pub fn packages(&self, model: &str, ordinal: u64) -> Vec<String> {
-        let table = self.inner.routing.table();
-        let version = table.model(model).and_then(|model| model.version(Ordinal::new(ordinal)));
-        version
-            .map(|version| self.inner.board.view().packages(version.id).into_iter().cloned().collect())
-            .unwrap_or_default()
+        let Some(id) = self.version_id(model, ordinal) else { return Vec::new() };
+        self.inner.board.view().packages(id).into_iter().cloned().collect()
     }
 
     /// The notes of each node that has loaded the version.
     pub fn notes(&self, model: &str, ordinal: u64) -> Vec<Notes> {
-        let table = self.inner.routing.table();
-        let Some(version) = table.model(model).and_then(|model| model.version(Ordinal::new(ordinal))) else {
-            return Vec::new();
-        };
-        self.inner.board.view().notes(version.id).cloned().collect()
+        let Some(id) = self.version_id(model, ordinal) else { return Vec::new() };
+        self.inner.board.view().notes(id).cloned().collect()
     }
 
     /// The stored classes of a version, or else those that a node with the version reports.
@@ -335,18 +325,20 @@ impl Inference {
 
     /// Describes which engine runs a loaded tree model, and why.
     pub fn engine(&self, model: &str, ordinal: u64) -> Option<String> {
-        let table = self.inner.routing.table();
-        let version = table.model(model)?.version(Ordinal::new(ordinal))?;
-        self.inner.board.view().engine(version.id).map(str::to_owned)
+        let id = self.version_id(model, ordinal)?;
+        self.inner.board.view().engine(id).map(str::to_owned)
     }
 
     /// A node that has failed to load the version, with the reason.
     pub fn load_failure(&self, model: &str, ordinal: u64) -> Option<(NodeId, String)> {
-        let table = self.inner.routing.table();
-        let version = table.model(model)?.version(Ordinal::new(ordinal))?;
+        let id = self.version_id(model, ordinal)?;
         let view = self.inner.board.view();
-        let (node_id, failure) = view.failure(version.id)?;
+        let (node_id, failure) = view.failure(id)?;
         Some((node_id, failure.reason.clone()))
+    }
+
+    fn version_id(&self, model: &str, ordinal: u64) -> Option<VersionId> {
+        Some(self.inner.routing.table().model(model)?.version(Ordinal::new(ordinal))?.id)
     }
 }
 
