@@ -86,6 +86,11 @@ impl Inference {
         let host = VersionHost::start_with(runtime, registry, queues, config.data_plane_cores, vital).await?;
         let inner = InferenceInner::new(host, cluster, config, metrics, registry)?;
 
+        let mismatches = Arc::clone(&inner.signature_mismatches);
+        inner.reports.add_section(move |report| report.unlogged_fields.extend(mismatches.recent()));
+        let input_health = Arc::clone(&inner.input_health);
+        inner.reports.add_section(move |report| report.bad_data = input_health.findings());
+
         if !peer_service.attach(inner.peer_backend(cluster)) {
             return Err(InferError::Internal("the peer service already belongs to another inference".into()));
         }
@@ -304,8 +309,6 @@ impl InferenceInner {
             assemble_reports(cluster, &config, &local, &routing, &board, &memory_pressure, registry)
                 .map_err(metrics_error)?;
         let signature_mismatches = Arc::new(SignatureMismatches::register(registry).map_err(metrics_error)?);
-        let input_health = Arc::new(InputHealth::new());
-        report_bad_requests(&reports, Arc::clone(&signature_mismatches), Arc::clone(&input_health));
 
         let inference_logger = Arc::new(InferenceLogger::default());
         let shadow_deps = ShadowDeps {
@@ -337,7 +340,7 @@ impl InferenceInner {
             recent_decisions: RecentDecisions::new(config.decision_records, Arc::clone(&records) as _),
             records,
             signature_mismatches,
-            input_health,
+            input_health: Arc::new(InputHealth::new()),
             served_lists: ServedLists::register(registry).map_err(metrics_error)?,
             local,
             forwarder,
@@ -481,15 +484,6 @@ fn assemble_reports(
         }
     });
     Ok(reports)
-}
-
-fn report_bad_requests(
-    reports: &NodeReports,
-    mismatches: Arc<SignatureMismatches>,
-    input_health: Arc<InputHealth>,
-) {
-    reports.add_section(move |report| report.unlogged_fields.extend(mismatches.recent()));
-    reports.add_section(move |report| report.bad_data = input_health.findings());
 }
 
 fn new_forwarder(

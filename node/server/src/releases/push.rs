@@ -322,13 +322,10 @@ async fn inspect_in(
         inspect_unpacked(&onnx, &artifacts, &file, &settings, check_kind, prepare)
     })
     .await;
-    match inspected {
-        Ok(inspection) => inspection,
-        Err(failed) => {
-            tracing::error!(%failed, "reading a model file has panicked");
-            Err(OperationError::internal("the model file could not be read; see the log of this node"))
-        }
-    }
+    inspected.unwrap_or_else(|failed| {
+        tracing::error!(%failed, "reading a model file has panicked");
+        Err(OperationError::internal("the model file could not be read; see the log of this node"))
+    })
 }
 
 fn inspect_unpacked(

@@ -529,7 +529,7 @@ impl<'a> QueryReader<'a> {
             return Err(reason);
         }
 
-        version.add_label_notes(&mut notes, &classes, model_positive.as_ref());
+        notes.extend(version.label_notes(&classes, model_positive.as_ref()));
 
         let model_positive = model_positive.unwrap_or(positive);
         let reason = (!has_positive).then(|| no_positive(classes.each_ref().map(String::as_str)));
@@ -779,12 +779,8 @@ impl Version<'_> {
     }
 
     /// Notes the labels that are renamed or left out. The model calls the second of `classes` `model_positive`.
-    fn add_label_notes(
-        &self,
-        notes: &mut Vec<String>,
-        classes: &[String; 2],
-        model_positive: Option<&String>,
-    ) {
+    fn label_notes(&self, classes: &[String; 2], model_positive: Option<&String>) -> Vec<String> {
+        let mut notes = Vec::new();
         let [_, positive] = classes;
         if let Some(model_positive) = model_positive.filter(|class| *class != positive) {
             notes
@@ -800,6 +796,7 @@ impl Version<'_> {
                 quoted(classes).replace("', '", "' nor '")
             ));
         }
+        notes
     }
 
     fn add_score_notes(
