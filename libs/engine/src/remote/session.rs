@@ -126,11 +126,8 @@ impl RemoteSession {
         }
 
         let kinds = vec![OutputKind::Tensor; map.len()];
-        let sources = if has_map {
-            map.iter().map(|mapped| mapped.from.clone()).unique().collect()
-        } else {
-            Vec::new()
-        };
+        let sources = map.iter().map(|mapped| mapped.from.clone()).unique();
+        let sources = if has_map { sources.collect() } else { Vec::new() };
         let version = Arc::new(RemoteVersion {
             link,
             declared,
