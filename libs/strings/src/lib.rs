@@ -41,9 +41,10 @@ pub fn list_first(names: impl IntoIterator<Item = impl Display>, max: usize) -> 
 }
 
 /// Like [`list_first`], but with `separator` also before the count, as in `a; b; and 3 more`.
-pub fn join_first(parts: &[impl Display], max: usize, separator: &str) -> String {
-    let first = parts.iter().take(max).join(separator);
-    match parts.len().saturating_sub(max) {
+pub fn join_first(parts: impl IntoIterator<Item = impl Display>, max: usize, separator: &str) -> String {
+    let mut parts = parts.into_iter().fuse();
+    let first = parts.by_ref().take(max).join(separator);
+    match parts.count() {
         0 => first,
         more => format!("{first}{separator}and {more} more"),
     }
@@ -90,8 +91,8 @@ mod tests {
             [1, 2, 3, 4].map(|max| list_first(names, max)),
             ["a and 2 more", "a, b and 1 more", "a, b, c", "a, b, c"]
         );
-        assert_eq!([2, 3].map(|max| join_first(&names, max, "; ")), ["a; b; and 1 more", "a; b; c"]);
-        assert_eq!([list_first([""; 0], 2), join_first(&[""; 0], 2, "; ")], ["", ""]);
+        assert_eq!([2, 3].map(|max| join_first(names, max, "; ")), ["a; b; and 1 more", "a; b; c"]);
+        assert_eq!([list_first([""; 0], 2), join_first([""; 0], 2, "; ")], ["", ""]);
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub fn differences(old: &Signature, new: &Signature) -> String {
     let (old, new) = old.in_common_form(new);
     let mut changes = between("input", &old.inputs, &new.inputs);
     changes.extend(between("output", &old.outputs, &new.outputs));
-    join_first(&changes, SPELT_OUT_MAX, ", ")
+    join_first(changes, SPELT_OUT_MAX, ", ")
 }
 
 fn between(kind: &str, old: &[TensorSpec], new: &[TensorSpec]) -> Vec<String> {

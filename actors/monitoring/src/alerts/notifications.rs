@@ -163,13 +163,12 @@ fn message(
         AlertNotice::IsOver => (" is resolved", "isOver", SubjectState::Over),
     };
     let title = format!("Alert {}{title_suffix}: {}", short_list(&names), short_list(&about));
-    let reasons =
-        Vec::from_iter(alerts.iter().map(|entry| format!("{}: {}", entry.about, entry.episode.why)));
+    let reasons = alerts.iter().map(|entry| format!("{}: {}", entry.about, entry.episode.why));
 
     // A single reason needs no subject in front of it, because the title names the subject.
     let reason = match alerts {
         [only] => only.episode.why.clone(),
-        _ => join_first(&reasons, REASONS_MAX, "\n"),
+        _ => join_first(reasons, REASONS_MAX, "\n"),
     };
     let severity = alerts.iter().map(|entry| entry.episode.severity).max().unwrap_or_default();
     let runbook = alerts.iter().find_map(|entry| entry.episode.runbook.clone());

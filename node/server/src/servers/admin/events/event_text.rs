@@ -397,7 +397,7 @@ fn after_colon(reason: &str) -> String {
 
 /// Joins the first few parts, and counts the others.
 fn join_first_few(parts: impl ExactSizeIterator<Item = String>) -> String {
-    join_first(&Vec::from_iter(parts), NAMED_MAX, "; ")
+    join_first(parts, NAMED_MAX, "; ")
 }
 
 fn count(count: usize, singular: &str) -> String {
