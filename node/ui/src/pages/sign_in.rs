@@ -9,8 +9,8 @@ use axum::response::{IntoResponse, Redirect, Response};
 use http::{HeaderMap, StatusCode, header};
 use maud::{Markup, html};
 use serde::Deserialize;
-use starling_server::servers::auth::session;
 use starling_server::node::Node;
+use starling_server::servers::auth::session;
 use starling_server::servers::{self, AuthContext, Peer};
 
 use crate::frame::{PageRequest, retry_header};
