@@ -4,7 +4,7 @@
 bench: release release-tools ## Measure Starling beside a bare echo and a session loop (ONLY=tiny,mlp QUICK=1), or AGAINST=BINARY
 	target/release/starling-bench run --json $(CACHE)/bench.json $(if $(AGAINST),--against $(AGAINST)) \
 	    $(if $(ONLY),--only $(ONLY)) $(if $(filter-out 0,$(QUICK)),--quick)
-	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-forwarding bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-wide bench-quality bench-lookups bench-upstream bench-ranking bench-remote)
+	$(if $(ONLY)$(AGAINST),,$(MAKE) bench-tables bench-jobs bench-streams bench-record bench-forwarding bench-logging bench-page bench-routing bench-alerts bench-models bench-scaling bench-autoscaling bench-factors bench-json bench-wide bench-quality bench-lookups bench-upstream bench-ranking bench-remote bench-features)
 
 .PHONY: bench-tables
 bench-tables: release packages-interop packages-polars ## Measure `starling run` beside scripts and a bare session of ONNX Runtime
@@ -99,6 +99,12 @@ bench-json: release packages-interop ## Measure the request rate of one row as p
 bench-wide: release ## Measure the CPU time of `SELECT inputs.*` and of drift for 500 and 5,000 columns
 	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=tests/support \
 	    python3 bench/wide/measure.py $(if $(filter-out 0,$(QUICK)),--quick)
+
+.PHONY: bench-features
+bench-features: release packages-interop packages-duckdb ## Measure seven features at two sizes, by each interface, beside a rival (ONLY=files,sample,csv,findings,release,log,stacked SEED=1 WIDTH=20 ROUNDS=5)
+	STARLING_BIN=$(CURDIR)/target/release/starling PYTHONPATH=$(CACHE)/interop:$(CACHE)/duckdb:bench:tests/support:clients/python \
+	    python3 bench/features/measure.py $(if $(filter-out 0,$(QUICK)),--quick) $(if $(ONLY),--only $(ONLY)) \
+	    $(if $(SEED),--seed $(SEED)) $(if $(WIDTH),--width $(WIDTH)) $(if $(ROUNDS),--rounds $(ROUNDS))
 
 .PHONY: bench-upstream
 bench-upstream: release packages-interop ## Measure a request to a model with upstream models, relative to two calls

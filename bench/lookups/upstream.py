@@ -7,6 +7,7 @@ All requests go over open loopback connections, one at a time, in alternating ro
 
 import argparse
 import contextlib
+import json
 import os
 import sys
 import tempfile
@@ -14,6 +15,7 @@ from pathlib import Path
 from statistics import median
 
 from measure import Probe, prediction
+from stacked_models import deploy_stack
 from sum_model import sum_of
 
 import node
@@ -29,10 +31,7 @@ def predict(rows):
 
 
 def deploy(server: node.Node, folder: Path) -> dict[str, Probe]:
-    server.serve("first", "v1", sum_of("x", "y"))
-    for name in ("second", "stacked"):
-        server.serve(name, "v1", sum_of("s", "x"))
-    server.apply("Model", "stacked", {"inputs": {"s": {"model": "first", "output": "score"}}})
+    deploy_stack(server, ["x", "y"])
 
     (folder / "model.py").write_text(SLEEPER)
     for name in BRANCHES:
@@ -46,6 +45,13 @@ def deploy(server: node.Node, folder: Path) -> dict[str, Probe]:
         "stacked": prediction(server.rest, "stacked", {"x": 1.5, "y": 2.5}),
         "ensemble": prediction(server.rest, "ensemble", {"x": 1.5}),
     }
+
+
+def check_scores(probes: dict[str, Probe]) -> None:
+    for name, expected in {"first": 4.0, "second": 5.5, "stacked": 5.5, "ensemble": 4.5}.items():
+        body = json.loads(probes[name].exchange().partition(b"\r\n\r\n")[2])
+        if [output["data"] for output in body.get("outputs", [])] != [[expected]]:
+            raise SystemExit(f"{name} should predict {expected}, but returned {body}")
 
 
 def main() -> None:
@@ -67,9 +73,10 @@ def main() -> None:
             stack.callback(before.stop)
             before.serve("first", "v1", sum_of("x", "y"))
             probes["before"] = prediction(before.rest, "first", {"x": 1.5, "y": 2.5})
-        for _ in range(rounds + 1):
-            for name, probe in probes.items():
-                probe.measure(requests // 50 if name == "ensemble" else requests)
+        check_scores(probes)
+        for number in range(rounds + 1):
+            for name in reversed(probes) if number % 2 else probes:
+                probes[name].measure(requests // 50 if name == "ensemble" else requests)
 
     # The first round warms up.
     times = {name: median(probe.medians[1:]) for name, probe in probes.items()}
