@@ -4,7 +4,8 @@
     make bench-servers ONLY=pipeline,text,none AGAINST=BINARY        (beside another build of Starling)
 
 The servers and the load generator share all cores. The servers take turns in each round, and a ratio is the median of
-the rounds' ratios.
+the rounds' ratios. Of a rival's settings, the fastest counts. One Python instance without batching is compared with
+FastAPI twice: with one worker, and with two.
 """
 
 import argparse
@@ -34,6 +35,8 @@ STARLING, TWO_INSTANCES, LOADED_BUSY = "Starling", "Starling, `--instances 2`", 
 NATIVE, PYTHON = "Starling, `--engine native`", "Starling, `--engine python`"
 # This is how a model.py runs if it declares nothing about itself.
 UNBATCHED = "Starling, one Python instance without batching"
+# Code that may have state needs one process in FastAPI too, so that is its equal rival.
+UNBATCHED_RIVAL_SETTINGS, UNBATCHED_TARGET = "workers: 1", 1.0
 AGAINST = "Starling, other build"
 # No rate may fall below this share of the other build's.
 AGAINST_TARGET = 0.95
@@ -80,7 +83,7 @@ def check_predictions(servers: list[Server], folder: Path) -> None:
 
 
 def measure(servers: list[Server], model: str, point: str, rounds: int, seconds: int) -> dict[Server, list[float]]:
-    """Return the requests per second of each round, for the fastest server of each name."""
+    """Return the requests per second of each server in each round."""
     count, connections = POINTS[point]
     requests = {server: server.request(models.request_rows(model, count), connections) for server in servers}
     for server in reversed(servers):
@@ -90,27 +93,39 @@ def measure(servers: list[Server], model: str, point: str, rounds: int, seconds:
     for number in range(rounds):
         for server in reversed(servers) if number % 2 else servers:
             rates[server].append(requests[server].rate(connections, seconds))
-    fastest = {server.name: server for server in sorted(servers, key=lambda server: median(rates[server]))}
-    return {server: rates[server] for server in servers if fastest[server.name] is server}
+    return rates
+
+
+def fastest_of_each_name(rates: dict[Server, list[float]]) -> list[Server]:
+    fastest = {server.name: server for server in sorted(rates, key=lambda server: median(rates[server]))}
+    return [server for server in rates if fastest[server.name] is server]
+
+
+def target_of(model: str, point: str, ours: Server, other: Server) -> float | None:
+    if other.name == AGAINST:
+        return AGAINST_TARGET
+    if (ours.name, other.settings) == (UNBATCHED, UNBATCHED_RIVAL_SETTINGS):
+        return UNBATCHED_TARGET
+    return TARGETS.get((model, point, ours.name, other.name))
 
 
 def report(model: str, point: str, rates: dict[Server, list[float]]) -> None:
+    fastest = fastest_of_each_name(rates)
     pairs = [
         (ours, other)
-        for ours in rates
-        for other in rates
+        for ours in fastest
+        for other in (rates if ours.name == UNBATCHED else fastest)
         if (ours.name == STARLING and not other.name.startswith(STARLING))
         or (ours.name == STARLING and other.name in (AGAINST, PYTHON))
         or (ours.name in (TWO_INSTANCES, UNBATCHED) and other.name == "FastAPI")
         or (ours.name, other.name) in ((LOADED_BUSY, STARLING), (NATIVE, PYTHON))
     ]
     for ours, other in pairs:
-        target = AGAINST_TARGET if other.name == AGAINST else TARGETS.get((model, point, ours.name, other.name))
         print_row(
             *(models.MODELS[model], *POINTS[point], ours.name, f"{median(rates[ours]):,.0f}"),
             other.name + (f" ({other.settings})" if other.settings else ""),
             f"{median(rates[other]):,.0f}",
-            *ratio_cells(rates[ours], rates[other], target),
+            *ratio_cells(rates[ours], rates[other], target_of(model, point, ours, other)),
         )
 
 
@@ -118,7 +133,7 @@ def draw_chart(rates: dict[str, dict[Server, list[float]]]) -> None:
     """`rates` are those of the compiled pipeline, for each point."""
     bars = {}
     for point, load in CHART_POINTS.items():
-        medians = {server.name: median(rounds) for server, rounds in rates[point].items()}
+        medians = {server.name: median(rates[point][server]) for server in fastest_of_each_name(rates[point])}
         bars[load] = {name: medians[name] for name in CHART_SERVERS}
 
     title = f"Requests per second for a pickled scikit-learn pipeline, on {len(os.sched_getaffinity(0))} cores"
