@@ -144,10 +144,11 @@ bench-forwarding: release packages-interop $(WRK) ## Measure forwarded requests 
 	    $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(AGAINST),--against $(AGAINST))
 
 .PHONY: bench-logging
-bench-logging: release packages-interop $(WRK) ## Measure the cost of inference logging for 23 columns, with the move into Parquet (ONLY=rate, latency or copy, LATENCY_SECONDS=180)
+bench-logging: release packages-interop $(WRK) ## Measure the cost of inference logging for 23 columns, with the journal only and with the move into Parquet (25 minutes; ONLY=rate, latency or copy, LATENCY_SECONDS=120 LATENCY_ROUNDS=3)
 	STARLING_BIN=$(CURDIR)/target/release/starling WRK=$(WRK) PYTHONPATH=$(CACHE)/interop:tests/support \
 	    python3 bench/servers/logging_cost.py $(CACHE)/server-models $(if $(filter-out 0,$(QUICK)),--quick) \
-	    $(if $(ONLY),--only $(ONLY)) $(if $(LATENCY_SECONDS),--latency-seconds $(LATENCY_SECONDS))
+	    $(if $(ONLY),--only $(ONLY)) $(if $(LATENCY_SECONDS),--latency-seconds $(LATENCY_SECONDS)) \
+	    $(if $(LATENCY_ROUNDS),--latency-rounds $(LATENCY_ROUNDS))
 
 # oneDAL installs its modules and libraries below lib/.
 .PHONY: bench-trees

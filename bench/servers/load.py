@@ -71,13 +71,17 @@ class Request:
         return responses / elapsed
 
 
-def ratio_cells(ours: list[float], others: list[float], target: float | None = None) -> tuple[str, str]:
-    """Format the median and range of the rounds' ratios, and the target."""
+def ratio_cells(
+    ours: list[float], others: list[float], target: float | None = None, is_limit: bool = False
+) -> tuple[str, str]:
+    """Format the median and range of the rounds' ratios, and the target, which is a minimum unless `is_limit`."""
     ratios = sorted(a / b if b else float("inf") for a, b in zip(ours, others, strict=True))
-    return (
-        f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})",
-        f"≥ {target:g}{'' if median(ratios) >= target else ', **missed**'}" if target else "",
-    )
+    measured = f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
+    if not target:
+        return measured, ""
+
+    sign, is_met = ("≤", median(ratios) <= target) if is_limit else ("≥", median(ratios) >= target)
+    return measured, f"{sign} {target:g}{'' if is_met else ', **missed**'}"
 
 
 def print_row(*cells: object) -> None:

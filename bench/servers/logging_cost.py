@@ -1,13 +1,14 @@
 """Measures the cost of inference logging for single rows of the 23-column pipeline, with the move into Parquet.
 
-    make bench-logging        (QUICK=1: one short round; LATENCY_SECONDS=180)
+    make bench-logging        (QUICK=1: one short round; LATENCY_SECONDS=120; LATENCY_ROUNDS=3)
 
 A node moves its journal into the tables once a minute, which a short round would miss, and also before each query.
-Here the timer is off, and each round with logging starts with a query. The node thus moves the rows of the previous
-round while it serves this one. If the move outlasts the load, the round lasts until the move has ended.
+For the highest rate, the timer is off, and each round with a move starts with a query. The node thus moves the rows of
+an earlier round while it serves this one. If the move outlasts the load, the round lasts until the move has ended.
+A round with the journal only has no query.
 
-A second node keeps its timer. `starling bench` sends it requests on a schedule, at half the highest rate that it reaches
-with logging, and measures their latency without logging and then with it.
+For the latency, a node keeps its timer. `starling bench` sends it requests on a schedule, at half the highest rate that
+it reaches with logging. The rounds with the journal only go to a node whose timer is off.
 
 Finally a node gets an idle custodian, which keeps the standing copy of its log. The custodian's CPU time under load is
 compared with that of an equally long idle period.
@@ -24,6 +25,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -35,8 +37,13 @@ from servers import cpu_seconds
 from node import HANG_SECONDS, Node, eventually
 
 CONNECTIONS = 32
-TARGET = 0.72
-ADDED_P99_TARGET_MS = 2
+OFF, JOURNAL, MOVED = "off", "on, journal only", "on, with the move into Parquet"
+MODEL_OF = {OFF: "plain", JOURNAL: "logged", MOVED: "logged"}
+NO_TIMER = ("--record-interval", "24h")
+TAILS = {"p99": "p99_us", "p99.9": "p999_us"}
+# Both are ratios of logging with moves to logging off.
+TARGET = 0.92
+TAIL_TARGET = 2
 COPY_CPU_TARGET_US = 1.5
 COPY_TRAFFIC_TARGET = 4
 
@@ -58,11 +65,21 @@ def move_journal(node: Any) -> None:
     node.query("SELECT 1 FROM logged LIMIT 1")
 
 
-def one_round(node: Any, request: Request, seconds: int, is_logged: bool) -> tuple[int, float, float]:
+def count_moves(node: Any) -> int:
+    """The commits of the table. A merge of small files is one too."""
+    return len(list((node.data / "record/tables/logged/_delta_log").glob("*.json")))
+
+
+def alternating(rounds: int) -> Iterator[str]:
+    for number in range(rounds):
+        yield from reversed(MODEL_OF) if number % 2 else MODEL_OF
+
+
+def one_round(node: Any, request: Request, seconds: int, has_move: bool) -> tuple[int, float, float]:
     """Return the number of responses, their rate, and the node's CPU time for each in microseconds."""
     cpu_before = cpu_seconds(node.process_id())
     with ThreadPoolExecutor() as pool:
-        move = pool.submit(move_journal, node) if is_logged else None
+        move = pool.submit(move_journal, node) if has_move else None
         responses, elapsed = request.repeat(CONNECTIONS, seconds)
         load_ended = time.monotonic()
         if move:
@@ -73,61 +90,82 @@ def one_round(node: Any, request: Request, seconds: int, is_logged: bool) -> tup
 
 def measure_rate(node: Any, rounds: int, seconds: int) -> None:
     port, rows = int(node.rest.rsplit(":", 1)[1]), models.request_rows("pipeline", 1)
-    requests = {name: Request(port, f"/v1/models/{name}:predict", rows) for name in ["plain", "logged"]}
-    if requests["plain"].send() != requests["logged"].send():
+    requests = {mode: Request(port, f"/v1/models/{name}:predict", rows) for mode, name in MODEL_OF.items()}
+    if requests[OFF].send() != requests[MOVED].send():
         raise SystemExit("logging has changed the prediction")
-    # Creates the table, and leaves a journal for the first round to move.
+    # Creates the table.
     move_journal(node)
-    requests["plain"].repeat(CONNECTIONS, 1)
-    sent = 1 + requests["logged"].repeat(CONNECTIONS, seconds)[0]
-    results: dict[str, list[tuple[int, float, float]]] = {name: [] for name in requests}
-    for number in range(rounds):
-        for name in sorted(requests, reverse=number % 2 == 0):
-            results[name].append(one_round(node, requests[name], seconds, is_logged=name == "logged"))
+    requests[OFF].repeat(CONNECTIONS, 1)
+    logged_counts = [1, requests[MOVED].repeat(CONNECTIONS, 1)[0]]
+
+    results: dict[str, list[tuple[int, float, float]]] = {mode: [] for mode in requests}
+    for mode in alternating(rounds):
+        # A round with a move thus always finds the rows of exactly one round.
+        if mode == JOURNAL:
+            move_journal(node)
+        results[mode].append(one_round(node, requests[mode], seconds, has_move=mode == MOVED))
+        if mode != OFF:
+            logged_counts.append(results[mode][-1][0])
 
     cpu_before = cpu_seconds(node.process_id())
     move_journal(node)
-    move_microseconds = (cpu_seconds(node.process_id()) - cpu_before) / results["logged"][-1][0] * 1e6
-    sent += sum(responses for responses, _, _ in results["logged"])
+    move_microseconds = (cpu_seconds(node.process_id()) - cpu_before) / logged_counts[-1] * 1e6
     # The table also has the requests that were under way when a round ended.
-    if (stored := node.query("SELECT count(*) AS count FROM logged")[0]["count"]) < sent:
+    if (stored := node.query("SELECT count(*) AS count FROM logged")[0]["count"]) < (sent := sum(logged_counts)):
         raise SystemExit(f"the inference log has only {stored:,} of {sent:,} predictions")
 
     print(
         "| Inference logging | Requests/s | CPU time of the node per request | Ratio | Target |\n|---|--:|--:|---|---|"
     )
-    ratio, target = ratio_cells([on[1] for on in results["logged"]], [off[1] for off in results["plain"]], TARGET)
-    for name, title, end in [
-        ("plain", "off", "|"),
-        ("logged", "on, with the move into Parquet", f"{ratio} | {target}"),
-    ]:
-        _, rate, cpu = map(median, zip(*results[name], strict=True))
-        print(f"| {title} | {rate:,.0f} | {cpu:.0f} µs | {end} |")
+    rates = {mode: [rate for _, rate, _ in of_mode] for mode, of_mode in results.items()}
+    for mode, of_mode in results.items():
+        _, rate, cpu = map(median, zip(*of_mode, strict=True))
+        cells = ("", "") if mode == OFF else ratio_cells(rates[mode], rates[OFF], TARGET if mode == MOVED else None)
+        print_row(mode, f"{rate:,.0f}", f"{cpu:.0f} µs", *cells)
     print(f"\nOn an idle node, the move took {move_microseconds:.0f} µs of CPU time per row. No row is missing.")
 
 
-def measure_latency(node: Any, seconds: int) -> None:
+def load(node: Any, name: str, seconds: int, *flags: object) -> Any:
+    """Return the measurement of `starling bench`, with the number of moves that ended during it."""
     row = node.data.with_name("row.json")
     row.write_text(json.dumps(models.request_rows("pipeline", 1)))
+    command = ["bench", name, "--input", row, "--duration", f"{seconds}s", *flags, "-o", "json"]
+    moves_before = count_moves(node)
+    measured = json.loads(node.run(*command, limit_seconds=seconds + HANG_SECONDS))["measurements"][0]
+    measured["moves"] = count_moves(node) - moves_before
 
-    def load(name: str, duration: int, *flags: object) -> Any:
-        command = ["bench", name, "--input", row, "--duration", f"{duration}s", *flags, "-o", "json"]
-        return json.loads(node.run(*command, limit_seconds=duration + HANG_SECONDS))["measurements"][0]
-
-    rate = round(load("logged", min(seconds, 5), "--clients", CONNECTIONS)["requests_per_second"] / 2)
-    # Otherwise these rows would be moved during the measurement without logging.
+    # Otherwise the remaining rows would be moved during the next measurement.
     move_journal(node)
-    print(f"\n{rate:,} requests/s over gRPC, for {seconds} s each:\n")
-    print("| Inference logging | Median | p99 | p99.9 | Failed |\n|---|--:|--:|--:|--:|")
-    p99_ms = {}
-    for name, title in ("plain", "off"), ("logged", "on"):
-        measured = load(name, seconds, "--rate", rate)
-        p99_ms[name] = measured["latency"]["p99_us"] / 1_000
-        cells = [f"{measured['latency'][key] / 1_000:.2f} ms" for key in ("p50_us", "p99_us", "p999_us")]
-        print_row(title, *cells, measured["failed"])
-    added = p99_ms["logged"] - p99_ms["plain"]
-    verdict = "" if added <= ADDED_P99_TARGET_MS else ", **missed**"
-    print(f"\nLogging adds {added:.2f} ms to p99 (target ≤ {ADDED_P99_TARGET_MS} ms{verdict}).")
+    return measured
+
+
+def measure_latency(with_timer: Any, without_timer: Any, rounds: int, seconds: int) -> None:
+    load(without_timer, "logged", min(seconds, 5), "--clients", CONNECTIONS)
+    rate = round(load(with_timer, "logged", min(seconds, 5), "--clients", CONNECTIONS)["requests_per_second"] / 2)
+    results: dict[str, list[Any]] = {mode: [] for mode in MODEL_OF}
+    for mode in alternating(rounds):
+        node = without_timer if mode == JOURNAL else with_timer
+        results[mode].append(load(node, MODEL_OF[mode], seconds, "--rate", rate))
+
+    print(f"\n{rate:,} requests/s over gRPC, {rounds} × {seconds} s:\n")
+    print_latency(results)
+    if not all(measured["moves"] for measured in results[MOVED]):
+        print("\nA round had no move, so its tail is too short. Raise LATENCY_SECONDS.")
+
+
+def print_latency(results: dict[str, list[Any]]) -> None:
+    def milliseconds(mode: str, key: str) -> list[float]:
+        return [measured["latency"][key] / 1_000 for measured in results[mode]]
+
+    print("| Inference logging | Median | p99 | p99.9 | Moves | Failed |\n|---|--:|--:|--:|--:|--:|")
+    for mode, of_mode in results.items():
+        latencies = (f"{median(milliseconds(mode, key)):.2f} ms" for key in ("p50_us", *TAILS.values()))
+        print_row(mode, *latencies, *(sum(measured[key] for measured in of_mode) for key in ("moves", "failed")))
+
+    print("\n| Inference logging | Percentile | Ratio to logging off | Target |\n|---|---|---|---|")
+    for mode, (title, key) in product((JOURNAL, MOVED), TAILS.items()):
+        target = TAIL_TARGET if mode == MOVED else None
+        print_row(mode, title, *ratio_cells(milliseconds(mode, key), milliseconds(OFF, key), target, is_limit=True))
 
 
 def received_bytes(node: Any) -> int:
@@ -172,17 +210,22 @@ def main() -> None:
     parser.add_argument("folder", type=Path, help="keeps the trained model")
     parser.add_argument("--quick", action="store_true", help="one round of two seconds")
     parser.add_argument("--only", choices=["rate", "latency", "copy"])
-    parser.add_argument("--latency-seconds", type=int, default=180, help="for each of logging off and on")
+    parser.add_argument(
+        "--latency-seconds", type=int, default=120, help="of a round; 120 include the move of a full minute"
+    )
+    parser.add_argument("--latency-rounds", type=int, default=3)
     options = parser.parse_args()
     file = models.trained("pipeline", options.folder) / "model.joblib"
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     os.environ["STARLING_PYTHON_ENV"] = "PYTHONPATH"
     if options.only in (None, "rate"):
-        with serving(file, "--record-interval", "1h") as node:
+        with serving(file, *NO_TIMER) as node:
             measure_rate(node, *((1, 2) if options.quick else (11, 5)))
     if options.only in (None, "latency"):
-        with serving(file) as node:
-            measure_latency(node, 2 if options.quick else options.latency_seconds)
+        rounds, seconds = (1, 2) if options.quick else (options.latency_rounds, options.latency_seconds)
+        timer = ["--record-interval", "1s"] if options.quick else []
+        with serving(file, *timer) as with_timer, serving(file, *NO_TIMER) as without_timer:
+            measure_latency(with_timer, without_timer, rounds, seconds)
     if options.only in (None, "copy"):
         # With this interval, the load spans a merge of small files, which the custodian then fetches too.
         flags = ("--record-interval", "5s")
