@@ -40,6 +40,7 @@ def prepare(setup: Setup) -> list[Case]:
     quiet, busy = (start_with_models(setup, models, list(row)) for _ in range(2))
     good, bad = (json.dumps(body).encode() for body in (row, row | {next(iter(row)): "unknown"}))
     overview = busy.prepare_admin_call("Overview")
+    model_page = f"/ui/models/{models[-1]}"
     renewed_at = -math.inf
 
     def count_findings() -> int:
@@ -56,7 +57,8 @@ def prepare(setup: Setup) -> list[Case]:
             for body, status in [(good, 200)] * GOOD_REQUESTS + [(bad, 400)] * BAD_REQUESTS:
                 busy.rest(f"/v1/models/{model}:predict", body, status=status)
         eventually("the node reports the findings", lambda: count_findings() == min(len(models), FINDINGS_MAX))
-        eventually("the pages have the findings", lambda: REASON.encode() in busy.rest("/ui/"))
+        pages = ("/ui/", model_page)
+        eventually("the pages have the findings", lambda: all(REASON.encode() in busy.rest(page) for page in pages))
 
     def case(title: str, interface: str, request: Callable[[Server], Callable[[], Any]]) -> Case:
         ours = Call(request(busy), lambda response: expect(REASON in str(response), True), busy)
@@ -72,7 +74,7 @@ def prepare(setup: Setup) -> list[Case]:
         case("`status`", CLI, lambda server: partial(server.command, "status")),
         case("`Overview`", GRPC, lambda server: server.prepare_admin_call("Overview")),
         case("the overview page", REST, lambda server: partial(server.rest, "/ui/")),
-        case("a model's page", REST, lambda server: partial(server.rest, f"/ui/models/{models[-1]}")),
+        case("a model's page", REST, lambda server: partial(server.rest, model_page)),
     ]
 
 
