@@ -23,6 +23,8 @@ SAVED_MODEL = re.compile(
     r"(\.(gz|bz2|xz|lzma|lz4|z))?$"
 )
 INSTALLED = ("site-packages", "dist-packages", ".dist-info", ".egg-info")
+# No version has these.
+TOOL_FOLDERS = {"__pycache__", ".git", ".venv"}
 NAMED_MAX = 5
 
 
@@ -143,7 +145,8 @@ def files_of_module(module: Path, opened: set[Path]) -> Iterator[tuple[Path, Pat
 def files_at(path: Path) -> list[Path]:
     if path.is_file():
         return [path]
-    return sorted(file for file in path.rglob("*") if file.is_file() and "__pycache__" not in file.parts)
+    files = (file for file in path.rglob("*") if TOOL_FOLDERS.isdisjoint(file.relative_to(path).parts))
+    return sorted(file for file in files if file.is_file())
 
 
 def names_below(file: Path, folders: list[Path]) -> list[Path]:

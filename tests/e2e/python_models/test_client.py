@@ -431,6 +431,10 @@ class Client(unittest.TestCase):
         code = ast.literal_eval(re.search(r"code=(\[.*\])", str(raised.exception))[1])
         cluster.push("named", scoring.with_rate, sample=rows, code=code)
         self.assertEqual(cluster.predict("named", rows).output.tolist(), [20, 40])
+        Path("models/.git").mkdir()
+        Path("models/.git/config").touch()
+        version = cluster.push("folder", scoring.with_rate, sample=rows, code=[*code, "models"])
+        self.assertRegex(version.notes[0], "^The push uploads (?!.*git).*models/rate.txt")
         Path("sample.csv").touch()
         with self.assertRaisesRegex(starling.InvalidRequest, "uses the name sample.csv"):
             cluster.push("named", scoring.score, sample=rows, code=["sample.csv"])
