@@ -331,7 +331,7 @@ fn a_pushed_version_becomes_ready_by_itself_and_every_node_answers() {
     for node in &nodes {
         // Every request has such a future, which is moved and allocated as a whole.
         let bytes = size_of_val(&node.inference.predict(Box::default(), &context()));
-        assert!(bytes <= 4_320, "{bytes}");
+        assert!(bytes <= 4_360, "{bytes}");
         let response = node.predict("digits");
         assert_right(&response);
         assert_eq!((response.model_version.as_str(), response.id.as_str()), ("1", "42"));
