@@ -4,6 +4,7 @@
 """
 
 import argparse
+import atexit
 import json
 import statistics
 import subprocess
@@ -77,6 +78,7 @@ class Contestants:
         else:
             command = [self.starling, "run", MODEL, "--from", addresses["from"], "--to", addresses["to"], "--keep", "id"]
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        atexit.register(process.kill)
         return target, lambda: (process.terminate(), process.wait())
 
 
