@@ -114,18 +114,21 @@ class Messages(unittest.TestCase):
             answers = send([row | {"way": way} for row in untidy_rows(116)])
             counts = [now - then for now, then in zip(self.counts(), before, strict=True)]
             found[way] = {answer["number"]: answer["got"] for answer in answers}, counts
-        self.assertGreater(len(found["requests"][0]), MESSAGES / 2)
-        self.assertEqual(found["requests"][1][0], len(found["requests"][0]))
+        answers, (answered, refused, internal, succeeded, failed) = found["requests"]
+        self.assertGreater(len(answers), MESSAGES / 2)
+        self.assertEqual((answered, refused), (len(answers), MESSAGES - len(answers)))
+        # A message that cannot be read never reaches the node.
+        expected = answers, [answered, failed, internal, succeeded, failed]
 
         def logged(way):
             sql = f"SELECT outcome, inputs, outputs, kept, parameters FROM untidy WHERE kept.way = '{way}' ORDER BY kept.number"
             return [row | {"kept": row["kept"] | {"way": None}} for row in node.query(sql)]
 
         requests = logged("requests")
-        self.assertGreater(len(requests), len(found["requests"][0]), "some fail in the model")
+        self.assertGreater(len(requests), len(answers), "some fail in the model")
         for way in ("alone", "batches"):
             with self.subTest(way):
-                self.assertEqual(found[way], found["requests"])
+                self.assertEqual(found[way], expected)
                 self.assertEqual(logged(way), requests)
 
     def test_a_running_stream_follows_the_types_of_a_new_version_at_once(self):

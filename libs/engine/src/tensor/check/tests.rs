@@ -78,7 +78,7 @@ fn unknown_missing_and_repeated_inputs_are_named() {
     request.inputs[1].name = "k".to_owned();
     assert_eq!(
         refusal(&signature(), request),
-        "unexpected inference input 'k' for model 'm'; its inputs are 'x', 'n'"
+        "unexpected inference input 'k' for model 'm'; its inputs are 'x', 'n'; the request lacks input 'n'"
     );
     let request = raw_request(vec![(input("x", "FP32", &[1, 2]), &[0; 8])]);
     assert_eq!(
