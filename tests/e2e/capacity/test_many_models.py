@@ -87,7 +87,7 @@ class Size(unittest.TestCase):
 
         for node in (lost, first):
             refusal = node.attempt("query", "FROM chrun").stderr
-            self.assertIn("there are churn, churn-eu, feedback, former, labels", refusal)
+            self.assertIn("there are churn, churn-eu, feedback, former, ground_truth, labels", refusal)
         self.assertEqual((count(first, "churn"), copied()), (1, {"churn"}))
         self.assertEqual((count(first, "former"), copied()), (1, {"churn", "former"}))
         self.assertEqual(second.query("SELECT count(*) AS n FROM predictions"), [{"n": 3}])

@@ -394,6 +394,8 @@ class AuditedVersions(unittest.TestCase):
         self.audit_v1(self.node, retention="400d")
         self.node.apply("Model", "m", {"keepVersions": 2})
         self.wait_for_status("v1 is audited until")
+        # v2 stays until it is unloaded, which may be after the round that has kept v1.
+        eventually("v2 is deleted", lambda: "v2" not in self.labels())
         self.assertEqual(self.labels(), ["v1", "v3", "v4"])
         self.node.apply("Capture", "m", {"audit": "required", "retention": "1s"})
         eventually("v1 is deleted", lambda: self.labels() == ["v3", "v4"])
