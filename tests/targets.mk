@@ -20,7 +20,7 @@ test-runner: packages-interop ## Test the Python runner, without a Rust build (T
 	@$(TEST_ENVIRONMENT) python3 tools/testing/run_tests.py --runner --filter='$(T)'
 
 OUTSIDE_ENVIRONMENT := PYTHONPATH=$(CACHE)/interop:$(CACHE)/outside:$(SUITE_FOLDERS) STARLING_BIN=$(CURDIR)/target/debug/starling \
-    OTELCOL=$(OTELCOL) ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) REDIS=$(REDIS) CHROMIUM=$(CHROMIUM) OPENAPI_PACKAGES=$(CACHE)/openapi \
+    OTELCOL=$(OTELCOL) ACTIONLINT=$(ACTIONLINT) PGVECTOR=$(PGVECTOR) NGINX=$(NGINX) REDIS=$(REDIS) CHROMIUM=$(CHROMIUM) OPENAPI_PACKAGES=$(CACHE)/openapi \
     GPU_WHEEL=$(CACHE)/gpu-wheel PANDAS_3=$(CACHE)/pandas3 TRITON_PACKAGES=$(CACHE)/triton AIRFLOW_PACKAGES=$(CACHE)/airflow \
     NOTEBOOK_PACKAGES=$(CACHE)/notebook KERAS_PACKAGES=$(CACHE)/keras OAUTH2_PROXY=$(OAUTH2_PROXY)
 
