@@ -4,7 +4,7 @@
 #   docker build --file deploy/Dockerfile --tag starling:0.1.0-python --target python .
 #   docker build --file deploy/Dockerfile --tag starling:0.1.0-uv --target uv .
 #   docker run --publish 8000-8002:8000-8002 --volume starling-data:/data starling:0.1.0
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends python3 python3-pip \
     && rm -rf /var/lib/apt/lists/*

@@ -13,20 +13,20 @@ incremental_option() {
     fi
 }
 
-hash='' folder='' previous='' is_release=false
+unit='' previous='' is_release=false
 for argument; do
     shift
     case "$previous $argument" in
-    "-C extra-filename=-"*) hash=${argument#*=-} ;;
     # Raft is optimised for the nodes of other tests. Its own tests would only take longer to compile.
     "-C opt-level=1") case " $* " in *" --test "*) argument=opt-level=0 ;; esac ;;
-    "--out-dir "*/deps) folder=${argument%/deps} ;;
+    # Cargo gives each compilation the folder PROFILE/build/PACKAGE/HASH.
+    "--out-dir "*/out) unit=${argument%/out} ;;
     "-C incremental="*) argument=$(incremental_option) ;;
     esac
     previous=$argument
     set -- "$@" "$argument"
 done
-case $folder in */release | */dist) is_release=true ;; esac
+case ${unit%/build/*} in */release | */dist) is_release=true ;; esac
 
 # The tests start the program thousands of times. At a fixed address, it starts without relocating its tables.
 if ! $is_release && [ "${CARGO_BIN_NAME:-}" = starling ] && [ "$(uname)" = Linux ]; then
@@ -35,9 +35,7 @@ fi
 
 # All clones share one build folder. Note which clone this output belongs to, so that
 # prune-builds.sh can delete it when the clone is gone.
-if [ -n "$hash" ] && [ -n "$folder" ]; then
-    mkdir -p "$folder/owners" && ln -sfn "$PWD/target" "$folder/owners/$hash"
-fi
+[ -z "$unit" ] || ln -sfn "$PWD/target" "$unit/owner"
 
 # clippy-driver lints and compiles in one pass, so `cargo build`, `cargo test` and `make test` share their
 # output. Release builds use rustc, because clippy switches off MIR optimisation.

@@ -72,7 +72,7 @@ impl RunClock {
             return;
         }
         let take_one = |left: u64| left.checked_sub(1);
-        let before = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take_one);
+        let before = left.try_update(Ordering::Relaxed, Ordering::Relaxed, take_one);
         if before == Ok(1) {
             self.stop();
         }

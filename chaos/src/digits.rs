@@ -57,7 +57,7 @@ pub fn read(folder: &Path) -> Result<Vec<Digit>> {
             bytes.len()
         );
     }
-    let digits = bytes.chunks_exact(RECORD_BYTES).map(|record| {
+    let digits = bytes.as_chunks::<RECORD_BYTES>().0.iter().map(|record| {
         let mut pixels = BytesMut::with_capacity(PIXELS * 4);
         for pixel in &record[..PIXELS] {
             pixels.put_f32_le(f32::from(*pixel));

@@ -45,7 +45,9 @@ fn check(input: &[u8]) -> Option<()> {
 /// No mutation would get the checksum of a header right.
 fn with_checksums(input: &[u8]) -> Vec<u8> {
     let mut tar = input.to_vec();
-    for block in tar.chunks_exact_mut(BLOCK_BYTES).filter(|block| block[257..].starts_with(b"ustar")) {
+    for block in
+        tar.as_chunks_mut::<BLOCK_BYTES>().0.iter_mut().filter(|block| block[257..].starts_with(b"ustar"))
+    {
         let mut header = tar::Header::from_byte_slice(block).clone();
         header.set_cksum();
         block.copy_from_slice(header.as_bytes());

@@ -3,7 +3,7 @@
 mod expiry;
 
 use jiff::Timestamp;
-use rand::Rng;
+use rand::RngExt;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};

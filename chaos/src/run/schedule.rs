@@ -6,7 +6,7 @@ use std::fmt;
 use clap::ValueEnum;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 /// Number of nodes that scaling out adds, and scaling in takes away.

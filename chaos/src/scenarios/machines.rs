@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{SETTLE_LIMIT, STOP_LIMIT, check_digests_equal};
 use crate::cluster::{ClusterConfig, START_LIMIT, TestCluster};

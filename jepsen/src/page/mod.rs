@@ -2,7 +2,7 @@
 
 mod timeline;
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use crate::checks::healing::healed_ns;
 use crate::checks::{CheckOutcome, CheckReport, CheckResult, Conclusion, DISPLAYED_MAX};
@@ -27,7 +27,7 @@ pub fn render(history: &RunHistory, check_report: &CheckReport) -> String {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { (title) }
-                style { (PreEscaped(include_str!("style.css"))) }
+                style { (Html::from_already_escaped_const(include_str!("style.css"))) }
             }
             body {
                 h1 { (title) }
@@ -50,7 +50,7 @@ pub fn render(history: &RunHistory, check_report: &CheckReport) -> String {
     page.into_string()
 }
 
-fn verdict_row(verdict: &CheckResult) -> Markup {
+fn verdict_row(verdict: &CheckResult) -> Html {
     let colour = match verdict.outcome {
         CheckOutcome::Passed => "good",
         CheckOutcome::NotJudged => "warn",
@@ -70,7 +70,7 @@ fn verdict_row(verdict: &CheckResult) -> Markup {
     }
 }
 
-fn fault_row(history: &RunHistory, fault: &FaultEvent) -> Markup {
+fn fault_row(history: &RunHistory, fault: &FaultEvent) -> Html {
     let between = |from_ns: Option<u64>, until_ns: Option<u64>| match from_ns.zip(until_ns) {
         Some((from_ns, until_ns)) => format!("{:.1} s", seconds(until_ns.saturating_sub(from_ns))),
         None => "–".to_owned(),

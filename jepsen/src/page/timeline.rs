@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::ops::Range;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::checks::CheckReport;
 use crate::checks::healing::healed_ns;
@@ -41,7 +41,7 @@ struct Timeline<'a> {
     bucket_ns: u64,
 }
 
-pub(super) fn render(history: &RunHistory, check_report: &CheckReport) -> Markup {
+pub(super) fn render(history: &RunHistory, check_report: &CheckReport) -> Html {
     let calls = history.operations.iter().map(|operation| operation.called_ns);
     let calls = calls.chain(history.predictions.iter().map(|prediction| prediction.returned_ns));
     let end_ns = calls.max().unwrap_or(0).max(SECOND_NS);
@@ -88,14 +88,14 @@ impl Timeline<'_> {
     }
 
     /// A rectangle from one time to another, with a tooltip.
-    fn bar(&self, class: &str, span_ns: Range<u64>, y: f64, height: f64, tip: &str) -> Markup {
+    fn bar(&self, class: &str, span_ns: Range<u64>, y: f64, height: f64, tip: &str) -> Html {
         let x = self.x(span_ns.start);
         let width = (self.x(span_ns.end) - x).max(2.0);
         html! { rect class=(class) x=(x) y=(y) width=(width) height=(height) { title { (tip) } } }
     }
 
     /// The time axis, and a shaded column for each fault.
-    fn background(&self, height: f64) -> Markup {
+    fn background(&self, height: f64) -> Html {
         // A multiple of 10 seconds that divides the axis into at most 15 steps.
         let step_s = self.end_ns.div_ceil(SECOND_NS * 150) * 10;
         html! {
@@ -111,7 +111,7 @@ impl Timeline<'_> {
         }
     }
 
-    fn faults(&self) -> Markup {
+    fn faults(&self) -> Html {
         let faults = &self.history.faults;
         html! {
             @for (index, fault) in faults.iter().enumerate() {
@@ -128,7 +128,7 @@ impl Timeline<'_> {
         }
     }
 
-    fn violations(&self, check_report: &CheckReport) -> Markup {
+    fn violations(&self, check_report: &CheckReport) -> Html {
         html! {
             @for verdict in check_report.verdicts() {
                 @for violation in verdict.violations.iter().take(MARKS_MAX) {
@@ -138,7 +138,7 @@ impl Timeline<'_> {
         }
     }
 
-    fn deploys(&self) -> Markup {
+    fn deploys(&self) -> Html {
         let deploys = &self.history.deploys;
         html! {
             @for (index, deploy) in deploys.iter().enumerate() {
@@ -151,7 +151,7 @@ impl Timeline<'_> {
     }
 
     /// Draws the row of a node: its Raft role, the faults that hit it, and below them the status that it reported.
-    fn node(&self, node: usize) -> Markup {
+    fn node(&self, node: usize) -> Html {
         let history = self.history;
         let views: Vec<&LeaderView> = history.views.iter().filter(|view| view.node == node).collect();
         let statuses: Vec<&StatusEvent> =
@@ -240,7 +240,7 @@ impl Timeline<'_> {
         [("Throughput (/s)", throughput), ("Errors (/s)", errors), (LATENCY, latency)]
     }
 
-    fn chart(&self, lines: &[Series; 2], is_logarithmic: bool) -> Markup {
+    fn chart(&self, lines: &[Series; 2], is_logarithmic: bool) -> Html {
         let largest =
             lines.iter().flat_map(|line| line.values.iter().flatten()).fold(1.0, |a: f64, b| a.max(*b));
         let scale = |value: f64| if is_logarithmic { value.ln_1p() } else { value };

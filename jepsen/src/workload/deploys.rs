@@ -21,7 +21,7 @@ const VERSIONS_KEPT: usize = 2;
 
 /// Never returns.
 pub(super) async fn run(shared: Arc<Shared>) {
-    for number in 1_u64.. {
+    for number in 1..=u64::MAX {
         let started_ns = shared.recorder.now_ns();
         let mut deploy = DeployEvent { version: format!("d{number}"), started_ns, ..DeployEvent::default() };
         if let Err(error) = Box::pin(deploy_version(&shared, &mut deploy)).await {

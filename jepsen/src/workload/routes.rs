@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_proto::admin::admin_client::AdminClient;
 use starling_proto::admin::{Route, SetRouteRequest, WeightedVersion};
 use tonic::{Code, Status};

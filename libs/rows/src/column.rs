@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Metadata};
 use starling_tensors::categories::{Cells, OF_WORKBOOK};
 
 use crate::typing::ColumnType;
@@ -53,7 +53,7 @@ impl ColumnTraits {
         ];
         let known = all.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
         let metadata = field.metadata().clone().into_iter().chain(known);
-        field.clone().with_metadata(metadata.collect())
+        field.clone().with_metadata(metadata.collect::<Metadata>())
     }
 
     /// Removes the traits from the field: they describe the files that were read, not the output.

@@ -105,8 +105,10 @@ impl TokenProvider {
         let needed = |name: &str| property(name).ok_or_else(|| format!("{PREFIX}{name} is not set"));
         let id = needed("client.id")?;
         let secret = needed("client.secret")?;
-        let mut form = vec![("grant_type", "client_credentials")];
-        form.extend(property("scope").map(|scope| ("scope", scope)));
+        let form = url::form_urlencoded::Serializer::new(String::new())
+            .append_pair("grant_type", "client_credentials")
+            .extend_pairs(property("scope").map(|scope| ("scope", scope)))
+            .finish();
 
         let client = reqwest::blocking::Client::builder()
             .timeout(TIMEOUT)
@@ -115,7 +117,8 @@ impl TokenProvider {
         let response = client
             .post(needed("token.endpoint.url")?)
             .basic_auth(id, Some(secret))
-            .form(&form)
+            .header(reqwest::header::CONTENT_TYPE, "application/x-www-form-urlencoded")
+            .body(form)
             .send()
             // The address may contain credentials.
             .map_err(reqwest::Error::without_url)?;

@@ -40,7 +40,7 @@ fn contents(data: TensorJson, datatype: &str, shape: &[i64]) -> Result<Contents,
         return data.into_contents(datatype, shape);
     };
     let mut builder = TensorBuilder::new(half, coercion::VALUES, data.count());
-    for number in data.into_raw("FP64", shape)?.chunks_exact(size_of::<f64>()) {
+    for number in data.into_raw("FP64", shape)?.as_chunks::<{ size_of::<f64>() }>().0 {
         builder
             .push(elements::read(DataType::Fp64, number))
             .map_err(|_| DataError::OutOfRange(half.name()))?;

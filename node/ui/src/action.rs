@@ -1,7 +1,7 @@
 //! Actions that a page offers: a button, its confirmation dialog, and the form that the dialog submits.
 
 use axum::response::{IntoResponse, Redirect, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use starling_resources::tokens::Role;
 use starling_server::servers::least_role;
@@ -45,12 +45,12 @@ pub(crate) struct ActionForm {
 impl PageAction<'_> {
     /// Renders the button and its dialog. Users without permission see the required role and the command
     /// instead.
-    pub(crate) fn offer(&self, view: &PageContext) -> Markup {
+    pub(crate) fn offer(&self, view: &PageContext) -> Html {
         self.offer_with(&html! {}, view)
     }
 
     /// Like [`PageAction::offer`], with additional form fields.
-    pub(crate) fn offer_with(&self, fields: &Markup, view: &PageContext) -> Markup {
+    pub(crate) fn offer_with(&self, fields: &Html, view: &PageContext) -> Html {
         if !view.may(self.call) {
             let least = least_role(self.call).unwrap_or(Role::Admin);
             return html! {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use http::{HeaderMap, header};
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
@@ -151,9 +151,9 @@ impl<T> CallProgress<T> {
     pub(super) fn show(
         &self,
         view: &PageContext,
-        advice: impl FnOnce(&Status) -> Markup,
-        result: impl FnOnce(&T) -> Markup,
-    ) -> Markup {
+        advice: impl FnOnce(&Status) -> Html,
+        result: impl FnOnce(&T) -> Html,
+    ) -> Html {
         let here = format!("{}{}", view.link(&[]), view.here);
         html! {
             // Screen readers announce changes of this element, so it is there in every state.

@@ -1,6 +1,6 @@
 //! Renders the declared documents of resources.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use starling_resources::stored_form::to_manifest;
 
@@ -9,7 +9,7 @@ use super::view::PageContext;
 
 /// Shows a document as YAML, or as JSON if the URL selects it. `plural` is the resource kind as
 /// `starling get` takes it.
-pub(super) fn section(plural: &str, name: &str, document: &str, view: &PageContext) -> Markup {
+pub(super) fn section(plural: &str, name: &str, document: &str, view: &PageContext) -> Html {
     let form = if view.parameter("as") == "json" { "json" } else { "yaml" };
     html! {
         section {

@@ -1,6 +1,6 @@
 //! Shows the SHAP values of a prediction as signed bars. The API calls them factors.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Map, Value};
 use starling_monitoring::explanations::Factors;
 use starling_proto::admin::{AnswerFactors, GetResourceRequest, RowFactors};
@@ -18,7 +18,7 @@ pub(super) async fn has_shap_settings(api: &AdminApi, model: &str) -> bool {
 }
 
 /// `recorded` has the values of the inputs, row by row.
-pub(super) fn show(factors: &AnswerFactors, recorded: &[LoggedRow]) -> Markup {
+pub(super) fn show(factors: &AnswerFactors, recorded: &[LoggedRow]) -> Html {
     html! {
         @if let Some(first) = factors.rows.first() { (for_row(first, recorded.first())) }
         @if factors.rows.len() > 1 {
@@ -39,7 +39,7 @@ pub(super) fn show(factors: &AnswerFactors, recorded: &[LoggedRow]) -> Markup {
     }
 }
 
-fn for_row(row: &RowFactors, recorded: Option<&LoggedRow>) -> Markup {
+fn for_row(row: &RowFactors, recorded: Option<&LoggedRow>) -> Html {
     let RowFactors { output, scale, base, factors, others, error, class, direction } = row;
     let sum = base + others + factors.iter().map(|factor| factor.value).sum::<f64>();
     let largest = factors.iter().map(|factor| factor.value.abs()).fold(f64::MIN_POSITIVE, f64::max);
@@ -91,7 +91,7 @@ fn input_value(row: &LoggedRow, input: &str) -> Option<String> {
 
 /// A bar from the middle to the right, or for a negative share to the left. A share of 1 fills half of the
 /// width.
-fn signed_bar(share: f64) -> Markup {
+fn signed_bar(share: f64) -> Html {
     let half = share.abs().min(1.0) * 50.0;
     let from = if share < 0.0 { 50.0 - half } else { 50.0 };
     let class = (share >= 0.0).then_some("new");

@@ -8,10 +8,10 @@ use axum::body::{Body, to_bytes};
 use axum::extract::rejection::ExtensionRejection;
 use axum::extract::{Extension, FromRequestParts, Request, State};
 use axum::middleware::Next;
-use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::response::{Html as HtmlResponse, IntoResponse, Redirect, Response};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode, header};
-use maud::Markup;
+use maud::Html;
 use starling_domain::Principal;
 use starling_server::node::Node;
 use starling_server::servers::{AdminService, AuthContext, AuthError};
@@ -52,11 +52,11 @@ impl<S: Send + Sync> FromRequestParts<S> for PageRequest {
 pub(crate) struct PageError(Status);
 
 /// The response of a handler that shows a page.
-pub(crate) type Page = Result<Html<String>, PageError>;
+pub(crate) type Page = Result<HtmlResponse<String>, PageError>;
 
 impl PageRequest {
     /// A page that stays up to date.
-    pub(crate) fn page(&self, title: &str, content: &Markup) -> Page {
+    pub(crate) fn page(&self, title: &str, content: &Html) -> Page {
         Ok(layout::page(&self.view, title, true, content))
     }
 }

@@ -1,8 +1,8 @@
 //! The frame of a page: header, navigation, search, footer; and the page that shows an error.
 
-use axum::response::Html;
+use axum::response::Html as HtmlResponse;
 use http::StatusCode;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use starling_resources::tokens::Role;
 
 use super::assets::{self, LOGO};
@@ -24,7 +24,7 @@ const PAGES: [(&str, &str); 8] = [
 ];
 
 /// Renders a complete page. A live page refreshes itself.
-pub(crate) fn page(view: &PageContext, title: &str, is_live: bool, content: &Markup) -> Html<String> {
+pub(crate) fn page(view: &PageContext, title: &str, is_live: bool, content: &Html) -> HtmlResponse<String> {
     let page = html! {
         (DOCTYPE)
         html lang="en" data-zone=(zone_name(&view.zone)) data-theme=[view.colours] {
@@ -50,7 +50,7 @@ pub(crate) fn page(view: &PageContext, title: &str, is_live: bool, content: &Mar
             }
         }
     };
-    Html(page.into_string())
+    HtmlResponse(page.into_string())
 }
 
 /// Whether the user's role may open a general page, such as `query`.
@@ -62,11 +62,11 @@ pub(crate) fn may_open(path: &str, view: &PageContext) -> bool {
     }
 }
 
-fn top(view: &PageContext) -> Markup {
+fn top(view: &PageContext) -> Html {
     html! {
         header.top {
             a.brand href=(view.link(&[])) {
-                (PreEscaped(LOGO.replacen("<svg", "<svg aria-hidden=\"true\"", 1))) "Starling"
+                (Html::from_already_escaped(LOGO.replacen("<svg", "<svg aria-hidden=\"true\"", 1))) "Starling"
             }
             @if view.role > Role::Anyone {
                 button.menu popovertarget="pages" { "Menu" }
@@ -86,7 +86,7 @@ fn top(view: &PageContext) -> Markup {
     }
 }
 
-fn bottom(view: &PageContext) -> Markup {
+fn bottom(view: &PageContext) -> Html {
     let as_of = view.now.to_zoned_datetime(view.zone.clone()).strftime("%H:%M:%S").to_string();
     html! {
         footer {
@@ -109,7 +109,7 @@ fn bottom(view: &PageContext) -> Markup {
 }
 
 /// Offers times in UTC, or in the zone of the node.
-fn times(view: &PageContext) -> Markup {
+fn times(view: &PageContext) -> Html {
     let current = zone_name(&view.zone);
     let node_zone = own_zone();
     let other = if current == "UTC" { zone_name(&node_zone) } else { "UTC" };
@@ -122,7 +122,7 @@ fn times(view: &PageContext) -> Markup {
     }
 }
 
-fn colours(view: &PageContext) -> Markup {
+fn colours(view: &PageContext) -> Html {
     let themes = [("system", "Your system's"), ("light", "Light"), ("dark", "Dark")];
     let current = view.colours.unwrap_or("system");
     html! {
@@ -137,7 +137,12 @@ fn colours(view: &PageContext) -> Markup {
 }
 
 /// The page of an error. `text` adds detail to the status.
-pub(super) fn problem(view: &PageContext, status: StatusCode, text: &str, is_live: bool) -> Html<String> {
+pub(super) fn problem(
+    view: &PageContext,
+    status: StatusCode,
+    text: &str,
+    is_live: bool,
+) -> HtmlResponse<String> {
     let title = match status {
         StatusCode::FORBIDDEN => "You may not do that",
         StatusCode::NOT_FOUND => "Nothing is here",
@@ -163,7 +168,7 @@ mod tests {
     #[test]
     fn the_page_at_hand_is_marked_and_its_links_are_relative() {
         let view = PageContext::for_test("/ui/models/eta", Role::Deployer);
-        let Html(rendered) = page(&view, "<b>&\"", true, &html! { p { "x" } });
+        let HtmlResponse(rendered) = page(&view, "<b>&\"", true, &html! { p { "x" } });
         for part in [
             "<!DOCTYPE html><html lang=\"en\" data-zone=\"UTC\"><head>",
             "<title>&lt;b&gt;&amp;&quot; · Starling</title>",
@@ -185,7 +190,7 @@ mod tests {
 
     #[test]
     fn who_is_unknown_sees_no_navigation() {
-        let Html(rendered) =
+        let HtmlResponse(rendered) =
             page(&PageContext::for_test("/ui/sign-in", Role::Anyone), "Sign in", false, &html! {});
         assert!(!rendered.contains("<nav") && !rendered.contains("data-every"), "{rendered}");
     }

@@ -4,7 +4,7 @@
 //! # Add a page
 //!
 //! 1. Add a file such as `pages/events.rs` with three functions, like `rollouts.rs`: `gather(&AdminApi)` returns a
-//!    plain struct, `show(&Events, &PageContext) -> Markup` renders it without I/O, and
+//!    plain struct, `show(&Events, &PageContext) -> Html` renders it without I/O, and
 //!    `page(PageRequest) -> Page` joins them with `page_request.page(title, &content)`.
 //! 2. Add its route to [`router`], and its path with the lowest permitted role to `servers/auth/endpoints.rs`.
 //! 3. Add a line to `calls!` of `admin_client.rs` for each missing call. Read lists with `stale: true`: the
@@ -12,7 +12,7 @@
 //!    leader has are shared through `LeaderCache`.
 //!    A call that takes seconds goes through `BackgroundCalls`, as in `model/drift/`.
 //!
-//! `view.link(&["models", name])` makes relative links. All texts are escaped; never use `PreEscaped` for
+//! `view.link(&["models", name])` makes relative links. All texts are escaped; never use `Html::from_already_escaped` for
 //! them. Elements that come and go need an `id`, by which `page.js` finds them. `style=` attributes do not
 //! work. `parts.rs` has states, commands and headings, `formatting.rs` numbers and times, and `table.rs`
 //! lists with order, filter and pages in the address.

@@ -1,6 +1,6 @@
 //! Small parts of pages: a state, a command, a bar, and the placeholder for an empty list.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::formatting::count;
 
@@ -19,7 +19,7 @@ pub(crate) enum Tone {
     Passes,
 }
 
-pub(crate) fn state(tone: Tone, word: &str) -> Markup {
+pub(crate) fn state(tone: Tone, word: &str) -> Html {
     let (class, shape) = match tone {
         Tone::Error => ("wrong", "M1.5 1.5h9v9h-9z"),
         Tone::Waits => ("wait", "M6 .3 11.7 6 6 11.7.3 6z"),
@@ -43,7 +43,7 @@ pub(super) fn wrap_class(name: &str) -> Option<&'static str> {
 }
 
 /// A name in a cell, which may be broken into lines if it is long.
-pub(super) fn name(name: &str) -> Markup {
+pub(super) fn name(name: &str) -> Html {
     html! {
         @match wrap_class(name) {
             Some(class) => { span class=(class) { (name) } }
@@ -53,12 +53,12 @@ pub(super) fn name(name: &str) -> Markup {
 }
 
 /// A command, with a button that copies it.
-pub(crate) fn command(command: &str) -> Markup {
+pub(crate) fn command(command: &str) -> Html {
     html! { p.cmd { code { (command) } button.copy type="button" { "copy" } } }
 }
 
 /// A message of the server, in which text between backticks is code. All of it is escaped.
-pub(crate) fn message(text: &str) -> Markup {
+pub(crate) fn message(text: &str) -> Html {
     let backticks = text.matches('`').count();
     // A last backtick without a partner stays in the text.
     let segments = text.splitn(backticks / 2 * 2 + 1, '`').enumerate();
@@ -70,17 +70,17 @@ pub(crate) fn message(text: &str) -> Markup {
 }
 
 /// Heading of a section, with the command that shows the same.
-pub(crate) fn heading(title: &str, cli_command: &str) -> Markup {
+pub(crate) fn heading(title: &str, cli_command: &str) -> Html {
     html! { header { h2 { (title) } (command(cli_command)) } }
 }
 
 /// Placeholder for an empty list, with the command that fills it.
-pub(crate) fn empty_state(reason: &str, create_command: &str) -> Markup {
+pub(crate) fn empty_state(reason: &str, create_command: &str) -> Html {
     html! { p.soft { (reason) } (command(create_command)) }
 }
 
 /// Notes that only some `items` are visible, such as `6 of 8 series`. `rest` leads to the others.
-pub(crate) fn excerpt_note(visible: usize, total: usize, items: &str, rest: &Markup) -> Markup {
+pub(crate) fn excerpt_note(visible: usize, total: usize, items: &str, rest: &Html) -> Html {
     html! {
         @if visible < total {
             p.more.soft { "Showing " (count(visible as u64)) " of " (count(total as u64)) " " (items) ". " (rest) }
@@ -89,7 +89,7 @@ pub(crate) fn excerpt_note(visible: usize, total: usize, items: &str, rest: &Mar
 }
 
 /// A usage bar for a share from 0 to 1.
-pub(crate) fn bar(share: f64) -> Markup {
+pub(crate) fn bar(share: f64) -> Html {
     let width = format!("{:.0}%", share.clamp(0.0, 1.0) * 100.0);
     html! { svg.bar aria-hidden="true" { rect x="0%" width=(width) {} } }
 }

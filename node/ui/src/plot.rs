@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::plot_labels::{self, HEIGHT_PX, LabelBox};
 use super::view::PageContext;
@@ -160,21 +160,21 @@ fn area(axis: Axis, band: &[(f64, f64)]) -> String {
 
 impl Plot<'_> {
     /// The legend shows the last known value of each line.
-    pub(crate) fn show(&self, view: &PageContext) -> Markup {
+    pub(crate) fn show(&self, view: &PageContext) -> Html {
         self.show_within(&UNBOUNDED, view)
     }
 
     /// The axis stays within this range of possible values.
-    pub(crate) fn show_within(&self, range: &RangeInclusive<f64>, view: &PageContext) -> Markup {
+    pub(crate) fn show_within(&self, range: &RangeInclusive<f64>, view: &PageContext) -> Html {
         self.draw(&[], range, view)
     }
 
     /// The legend shows these texts, one for each line, in place of the last values.
-    pub(crate) fn show_with_legend(&self, legend: &[String], view: &PageContext) -> Markup {
+    pub(crate) fn show_with_legend(&self, legend: &[String], view: &PageContext) -> Html {
         self.draw(legend, &UNBOUNDED, view)
     }
 
-    fn draw(&self, legend: &[String], range: &RangeInclusive<f64>, view: &PageContext) -> Markup {
+    fn draw(&self, legend: &[String], range: &RangeInclusive<f64>, view: &PageContext) -> Html {
         let point_count = self.lines.iter().map(|line| line.values.len()).max().unwrap_or(0);
         // The index of the last point is also the plot's width in SVG units, so it must not be 0.
         let last = point_count.saturating_sub(1).max(1);
@@ -293,7 +293,7 @@ fn percent(share: f64) -> String {
 
 /// A sparkline, for tables. Unknown values are NaN and leave a gap. The path uses relative integer
 /// coordinates, which keep the HTML of long tables small.
-pub(crate) fn sparkline(values: &[f64]) -> Markup {
+pub(crate) fn sparkline(values: &[f64]) -> Html {
     let axis = Axis::new(values.iter().copied().filter(|value| value.is_finite()), true, &UNBOUNDED);
     let mut path = String::new();
     let mut before = None;

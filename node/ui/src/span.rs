@@ -1,6 +1,6 @@
 //! The time range of plots, from the query string.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::view::PageContext;
 
@@ -27,7 +27,7 @@ impl TimeRange {
     }
 
     /// Links to all spans.
-    pub(super) fn choice(&self, view: &PageContext) -> Markup {
+    pub(super) fn choice(&self, view: &PageContext) -> Html {
         html! {
             nav.choice aria-label="Time" {
                 @for span in &SPANS {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_monitoring::alerts::ObjectRef;
 use starling_proto::admin::Finding;
 
@@ -11,12 +11,12 @@ use super::view::PageContext;
 use crate::pages::documents;
 
 /// The name of an object, with a link to the page about it if there is one.
-pub(super) fn link(thing: &str, view: &PageContext) -> Markup {
+pub(super) fn link(thing: &str, view: &PageContext) -> Html {
     link_to_object(thing, thing, view)
 }
 
 /// A text that leads to the page about an object if there is one.
-pub(super) fn link_to_object(thing: &str, text: &str, view: &PageContext) -> Markup {
+pub(super) fn link_to_object(thing: &str, text: &str, view: &PageContext) -> Html {
     html! {
         @match address(thing, view) {
             Some(address) => { a.long href=(address) { (text) } }

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::formatting::count;
 use super::parts;
@@ -27,7 +27,7 @@ pub(crate) struct ColumnDef<Row> {
     pub(crate) class: &'static str,
     pub(crate) key: fn(&Row) -> SortKey,
     /// Content of a cell. A column without any content is left out.
-    pub(crate) cell: fn(&Row, &PageContext) -> Option<Markup>,
+    pub(crate) cell: fn(&Row, &PageContext) -> Option<Html>,
 }
 
 #[derive(Debug, PartialEq, PartialOrd)]
@@ -41,7 +41,7 @@ pub(crate) enum SortKey {
 
 impl<Row> HtmlTable<'_, Row> {
     /// Shows the rows that the URL selects, with links to others.
-    pub(crate) fn list(&self, rows: &[Row], view: &PageContext) -> Markup {
+    pub(crate) fn list(&self, rows: &[Row], view: &PageContext) -> Html {
         let filter = view.parameter("filter");
         let found = self.ordered(rows, filter, view.parameter("sort"));
         let (page, last, visible) = window(found.len(), view.parameter("page"));
@@ -77,7 +77,7 @@ impl<Row> HtmlTable<'_, Row> {
     }
 
     /// Shows a few rows of a longer list, in their order.
-    pub(crate) fn excerpt(&self, rows: &[Row], view: &PageContext) -> Markup {
+    pub(crate) fn excerpt(&self, rows: &[Row], view: &PageContext) -> Html {
         self.draw(&rows.iter().collect::<Vec<_>>(), view, false)
     }
 
@@ -97,7 +97,7 @@ impl<Row> HtmlTable<'_, Row> {
         keyed.into_iter().map(|(_, row)| row).collect()
     }
 
-    fn draw(&self, rows: &[&Row], view: &PageContext, allows_sorting: bool) -> Markup {
+    fn draw(&self, rows: &[&Row], view: &PageContext, allows_sorting: bool) -> Html {
         let has_content =
             |column: &&ColumnDef<Row>| rows.iter().any(|row| (column.cell)(row, view).is_some());
         let columns: Vec<&ColumnDef<Row>> = self.columns.iter().filter(has_content).collect();
@@ -133,7 +133,7 @@ impl<Row> HtmlTable<'_, Row> {
 
 /// Renders a column header. If the column is sortable, the header is a link that sorts by it, or reverses the
 /// order.
-fn head(title: &str, class: &str, is_sortable: bool, view: &PageContext) -> Markup {
+fn head(title: &str, class: &str, is_sortable: bool, view: &PageContext) -> Html {
     let class = parts::class(class);
     if title.is_empty() {
         return html! { td class=[class] {} };

@@ -1,6 +1,6 @@
 //! Shows the CPU and memory of a model or a version.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::SignalValue;
 use starling_resources::signals::Signal;
 use starling_resources::signals::usage::{ESTIMATE_NOTE, format_usage};
@@ -28,14 +28,14 @@ impl Usage {
         SortKey::Number(self.get(signal).and_then(|known| known.value))
     }
 
-    pub(crate) fn cell(&self, signal: Signal) -> Option<Markup> {
+    pub(crate) fn cell(&self, signal: Signal) -> Option<Html> {
         let known = self.get(signal)?;
         Some(html! { (format_usage(signal, known.value?, known.is_estimate)) })
     }
 }
 
 /// Explains the `~`, if one of the figures has it.
-pub(crate) fn estimate_note<'a>(all: impl IntoIterator<Item = &'a Usage>) -> Markup {
+pub(crate) fn estimate_note<'a>(all: impl IntoIterator<Item = &'a Usage>) -> Html {
     let has_estimate = all.into_iter().flat_map(|usage| &usage.0).any(|known| known.is_estimate);
     html! { @if has_estimate { p.more.soft.small { (ESTIMATE_NOTE) "." } } }
 }

@@ -7,7 +7,7 @@ use http::Request;
 use http::header::AUTHORIZATION;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::protocol::NODE_ADDRESS;
 use starling_resources::tokens::Role;
 use starling_server::servers::auth::session::{self, cookie};
@@ -125,21 +125,21 @@ impl PageContext {
     }
 
     /// A moment: its time if it was today, or else its date.
-    pub(crate) fn time(&self, at: Timestamp) -> Markup {
+    pub(crate) fn time(&self, at: Timestamp) -> Html {
         self.time_in(at, ["%H:%M", "%-d %b %H:%M", "%-d %b %Y"])
     }
 
     /// A moment to the second.
-    pub(crate) fn exact_time(&self, at: Timestamp) -> Markup {
+    pub(crate) fn exact_time(&self, at: Timestamp) -> Html {
         self.time_in(at, ["%H:%M:%S", "%-d %b %H:%M:%S", "%-d %b %Y %H:%M:%S"])
     }
 
-    pub(crate) fn time_with_zone(&self, at: Timestamp) -> Markup {
+    pub(crate) fn time_with_zone(&self, at: Timestamp) -> Html {
         self.time_in(at, ["%H:%M %Z", "%-d %b %H:%M %Z", "%-d %b %Y"])
     }
 
     /// The formats are for today, for this year and for others.
-    fn time_in(&self, at: Timestamp, [today, this_year, other]: [&str; 3]) -> Markup {
+    fn time_in(&self, at: Timestamp, [today, this_year, other]: [&str; 3]) -> Html {
         let then = at.to_zoned_datetime(self.zone.clone());
         let now = self.now.to_zoned_datetime(self.zone.clone());
         let format = match (then.date() == now.date(), then.year() == now.year()) {

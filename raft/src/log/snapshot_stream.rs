@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use digest_io::IoWrapper;
 use futures::{Stream, StreamExt};
 use sha2::{Digest, Sha256};
 use starling_proto::peer;
@@ -133,9 +134,9 @@ async fn next_part(
 
 fn digest(path: &Path) -> io::Result<([u8; 32], u64)> {
     let mut file = std::fs::File::open(path)?;
-    let mut hasher = Sha256::new();
+    let mut hasher = IoWrapper(Sha256::new());
     let size_bytes = io::copy(&mut file, &mut hasher)?;
-    Ok((hasher.finalize().into(), size_bytes))
+    Ok((hasher.0.finalize().into(), size_bytes))
 }
 
 #[cfg(test)]

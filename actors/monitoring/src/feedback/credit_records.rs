@@ -147,7 +147,7 @@ impl From<&StoredCredits> for Credits {
     fn from(stored: &StoredCredits) -> Self {
         let runs = |ends: &[u64]| {
             let mut runs = RangeSet::default();
-            for first_and_last in ends.chunks_exact(2) {
+            for first_and_last in ends.as_chunks::<2>().0 {
                 runs.push(first_and_last[0], first_and_last[1]);
             }
             runs

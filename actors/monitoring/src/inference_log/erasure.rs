@@ -364,7 +364,7 @@ impl InferenceLogInner {
         problems: &mut Problems,
     ) {
         let mut copies: HeldCopies = members.iter().map(|node| (*node, Some(Stamps::new()))).collect();
-        for round in 0.. {
+        for round in 0..=ROUNDS_MAX {
             for node in members {
                 if let Err(error) = self.drop_copies_on(*node).await {
                     problems.entry(*node).or_insert_with(|| format!("node {node} still has copies: {error}"));

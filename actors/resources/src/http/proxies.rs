@@ -18,7 +18,7 @@ impl Proxies {
     /// Uses one proxy for all hosts except those in `direct`, which is written like `NO_PROXY`.
     #[cfg(test)]
     pub(super) fn all(proxy: &str, direct: &str) -> Self {
-        Self(Arc::new(Matcher::builder().all(proxy).no(direct).build()))
+        Self(Arc::new(Matcher::builder().all(proxy).no(direct).build_lossy()))
     }
 
     pub(super) fn for_url(&self, url: &Url) -> Option<Intercept> {

@@ -172,7 +172,7 @@ mod tests {
     use std::time::Duration;
 
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use starling_domain::rollouts::spec::Strategy;
     use starling_domain::{FeatureLevel, RolloutCommand};
 

@@ -153,7 +153,7 @@ impl Admission {
     /// only one is refused.
     fn exchange(&self, held_bytes: u64, bytes: u64, max_bytes: u64) -> bool {
         let fits = |others: u64| others == 0 || others.saturating_add(bytes) <= max_bytes;
-        let total = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |total| {
+        let total = self.bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, |total| {
             let others = total - held_bytes;
             Some(if fits(others) { others + bytes } else { others })
         });

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_trees::plan::{BranchCoverage, Plan, RefusalSite, Value};
 
 use super::test_rows::{Choices, Row};
@@ -198,9 +198,8 @@ impl<'a> Coverage<'a> {
 
         let one_sided = branch_coverage.one_sided();
         self.one_sided.retain(|column| one_sided.binary_search(column).is_ok());
-        self.notable.extend(
-            branch_coverage.selected.choose_multiple(&mut self.random, SINGLE_ROWS_PER_TABLE).cloned(),
-        );
+        self.notable
+            .extend(branch_coverage.selected.sample(&mut self.random, SINGLE_ROWS_PER_TABLE).cloned());
         branch_coverage.selected
     }
 

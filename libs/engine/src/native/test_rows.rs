@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Deserialize;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_tensors::elements::{Elements, number};

@@ -1,6 +1,6 @@
 //! Generates the free texts on which a compiled text pipeline is compared with its Python original.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use starling_trees::plan::Probes;

@@ -135,7 +135,7 @@ impl InferenceLogTable {
     ) -> Result<Option<T>, RowsError> {
         let _lock = self.lock(REWRITE_LOCK_FOLDER, File::lock).await?;
         (self.on_progress)();
-        if contains_all_files(&self.existing().await?, files).map_err(|error| self.error(&error))? {
+        if contains_all_files(&self.existing().await?, files).await.map_err(|error| self.error(&error))? {
             work.await.map(Some)
         } else {
             Ok(None)
@@ -273,7 +273,7 @@ impl InferenceLogTable {
     async fn limit_markers(&self) -> Result<(), RowsError> {
         let Some(table) = self.open().await? else { return Ok(()) };
         let to_error = |error| self.error(&error);
-        if table.snapshot().map_err(to_error)?.metadata().configuration().contains_key(MARKERS_KEPT.0) {
+        if table.state().map_err(to_error)?.metadata().configuration().contains_key(MARKERS_KEPT.0) {
             return Ok(());
         }
         let property = [(MARKERS_KEPT.0.to_owned(), MARKERS_KEPT.1.to_owned())];
@@ -282,7 +282,7 @@ impl InferenceLogTable {
 
     pub(super) async fn named_files(&self) -> Result<Vec<LogicalFileView>, RowsError> {
         let Some(table) = self.open().await? else { return Ok(Vec::new()) };
-        Ok(table.snapshot().map_err(|error| self.error(&error))?.log_data().iter().collect())
+        Ok(table.eager_snapshot().await.map_err(|error| self.error(&error))?.log_data().iter().collect())
     }
 
     /// Deletes the rows that match the condition from all files, including those that no commit names.
@@ -303,8 +303,8 @@ impl InferenceLogTable {
                 return Ok(forgotten);
             };
 
-            let all = table.snapshot().map_err(|error| self.error(&error))?.log_data();
-            for file in all.iter() {
+            let all = table.eager_snapshot().await.map_err(|error| self.error(&error))?;
+            for file in all.log_data().iter() {
                 forgotten += self.rewrite(&[file], Some(condition)).await?.ok_or_else(changed)?;
             }
 
@@ -339,8 +339,8 @@ impl InferenceLogTable {
         let remaining_files = self.folder.data_files().await?;
         // The Delta log is read after the listing, so that a file committed in between counts as named.
         let Some(table) = self.open().await? else { return Ok(true) };
-        let files = table.snapshot().map_err(|error| self.error(&error))?.log_data();
-        let named: HashSet<String> = files.iter().map(|file| file.path().into_owned()).collect();
+        let files = table.eager_snapshot().await.map_err(|error| self.error(&error))?;
+        let named: HashSet<String> = files.log_data().iter().map(|file| file.path().into_owned()).collect();
         let is_unnamed = |name: &String| name.ends_with(".parquet") && !named.contains(name);
         for name in remaining_files.into_iter().filter(is_unnamed) {
             let context = super::query::context(&self.folder)?;
@@ -435,7 +435,7 @@ impl InferenceLogTable {
         let to_error = |error| self.error(&error);
 
         // The commit detects only conflicts that arise after the table was opened, so earlier ones are checked here.
-        if !contains_all_files(&table, files).map_err(to_error)? {
+        if !contains_all_files(&table, files).await.map_err(to_error)? {
             return Ok(false);
         }
 
@@ -462,10 +462,10 @@ impl InferenceLogTable {
             DeltaOperation::Optimize { predicate: None, target_size: FILE_BYTES_MAX }
         };
 
-        let snapshot = table.snapshot().map_err(to_error)?.snapshot();
+        let snapshot = table.state().map_err(to_error)?.snapshot();
         let commit =
             CommitBuilder::from(CommitProperties::default()).with_actions(removed.chain(added).collect());
-        let Err(error) = commit.build(Some(snapshot), table.log_store(), operation).await else {
+        let Err(error) = commit.build(Some(snapshot.as_ref()), table.log_store(), operation).await else {
             return Ok(true);
         };
 
@@ -491,9 +491,12 @@ impl InferenceLogTable {
     pub(super) async fn files(&self) -> Result<Option<(Vec<String>, SchemaRef)>, RowsError> {
         let Some(table) = self.open().await? else { return Ok(None) };
         let schema = schema_of(&table).map_err(|error| self.error(&error))?;
-        let files = table.snapshot().map_err(|error| self.error(&error))?.log_data();
-        let files =
-            files.iter().map(|file| self.folder.address_of(&file.path())).collect::<Result<_, _>>()?;
+        let files = table.eager_snapshot().await.map_err(|error| self.error(&error))?;
+        let files = files
+            .log_data()
+            .iter()
+            .map(|file| self.folder.address_of(&file.path()))
+            .collect::<Result<_, _>>()?;
         Ok(Some((files, schema)))
     }
 
@@ -506,14 +509,14 @@ fn is_conflict(error: &DeltaTableError) -> bool {
     matches!(error, DeltaTableError::Transaction { source: TransactionError::CommitConflict(_) })
 }
 
-fn contains_all_files(table: &DeltaTable, files: &[LogicalFileView]) -> Result<bool, DeltaTableError> {
+async fn contains_all_files(table: &DeltaTable, files: &[LogicalFileView]) -> Result<bool, DeltaTableError> {
     let named: HashSet<String> =
-        table.snapshot()?.log_data().iter().map(|file| file.path().into_owned()).collect();
+        table.eager_snapshot().await?.log_data().iter().map(|file| file.path().into_owned()).collect();
     Ok(files.iter().all(|file| named.contains(&*file.path())))
 }
 
 fn schema_of(table: &DeltaTable) -> Result<SchemaRef, DeltaTableError> {
-    let schema: Schema = (&table.snapshot()?.metadata().parse_schema()?).try_into_arrow()?;
+    let schema: Schema = (&table.state()?.metadata().parse_schema()?).try_into_arrow()?;
     Ok(Arc::new(schema))
 }
 
@@ -553,7 +556,7 @@ mod tests {
         };
         assert!(has("old").await);
         log.compact(None).await.unwrap();
-        deltalake_core::checkpoints::create_checkpoint(&log.existing().await.unwrap(), None).await.unwrap();
+        deltalake_core::checkpoints::create_checkpoint(&log.existing().await.unwrap()).await.unwrap();
         assert_eq!((has("old").await, has("new").await), (false, true));
     }
 }

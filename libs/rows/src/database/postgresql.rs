@@ -338,7 +338,8 @@ mod tests {
 
     fn noted(name: &str, data_type: DataType, notes: &[(&str, &str)]) -> Field {
         let notes = notes.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-        Field::new(name, data_type, true).with_metadata(notes.collect())
+        Field::new(name, data_type, true)
+            .with_metadata(notes.collect::<datafusion::arrow::datatypes::Metadata>())
     }
 
     #[test]

@@ -64,7 +64,7 @@ impl DeltaSink {
         let (output_schema, delta_columns) = new_table_columns(&folder, &binding.schema_with_columns())?;
         let storage_error = |error: DeltaTableError| RowsError::storage(&folder.name, error);
         let incompatible = |reason: String| column_mismatch(&folder.name, reason);
-        let snapshot = table.as_ref().map(DeltaTable::snapshot).transpose().map_err(storage_error)?;
+        let snapshot = table.as_ref().map(DeltaTable::state).transpose().map_err(storage_error)?;
         let partition_by =
             snapshot.map_or(&target.partition_by[..], |it| it.metadata().partition_columns()).to_vec();
         if let Some(problem) = partition_by.iter().find_map(|name| partition_problem(name, &output_schema)) {
@@ -244,7 +244,7 @@ pub(super) async fn open(folder: &Folder) -> Result<Option<DeltaTable>, RowsErro
 /// Opens the table, if it exists. Fails if the table would refuse a commit, or has no such partition as the target's.
 pub(super) async fn writable(folder: &Folder, target: &SinkTarget) -> Result<Option<DeltaTable>, RowsError> {
     let Some(table) = open(folder).await? else { return Ok(None) };
-    let snapshot = table.snapshot().map_err(|error| RowsError::storage(&folder.name, error))?;
+    let snapshot = table.state().map_err(|error| RowsError::storage(&folder.name, error))?;
     // Ask whether the table would accept a commit like ours, without making one. Replacing rows removes files, so a
     // dummy removal reveals an append-only table before any row is written.
     let dummy_removal = Action::Remove(Remove { data_change: true, ..Remove::default() });
@@ -299,31 +299,38 @@ pub(super) fn keeps_columns(table: &DeltaTable, target: &SinkTarget) -> bool {
 }
 
 pub(super) fn schema_of(table: &DeltaTable) -> Option<SchemaRef> {
-    Some(table.snapshot().ok()?.snapshot().arrow_schema())
+    Some(table.state().ok()?.snapshot().arrow_schema())
 }
 
 /// The files of the target's partition.
-pub(super) fn files_in(table: &DeltaTable, target: &SinkTarget) -> Vec<LogicalFileView> {
-    let Some((snapshot, schema)) = table.snapshot().ok().zip(schema_of(table)) else { return Vec::new() };
-    snapshot
-        .log_data()
-        .iter()
-        .filter(|file| target.partition().holds(&schema, &file.partition_values_map()))
-        .collect()
+pub(super) async fn files_in(
+    table: &DeltaTable,
+    target: &SinkTarget,
+) -> Result<Vec<LogicalFileView>, DeltaTableError> {
+    let snapshot = table.eager_snapshot().await?;
+    let schema = snapshot.arrow_schema();
+    let files = snapshot.log_data();
+    Ok(files.iter().filter(|file| target.partition().holds(&schema, &file.partition_values_map())).collect())
 }
 
-pub(super) fn has_rows(table: &DeltaTable, target: &SinkTarget) -> bool {
-    files_in(table, target).iter().any(|file| file.num_records() != Some(0))
+pub(super) async fn has_rows(
+    folder: &Folder,
+    table: Option<&DeltaTable>,
+    target: &SinkTarget,
+) -> Result<bool, RowsError> {
+    let Some(table) = table else { return Ok(false) };
+    let files = files_in(table, target).await.map_err(|error| RowsError::storage(&folder.name, error))?;
+    Ok(files.iter().any(|file| file.num_records() != Some(0)))
 }
 
 /// Fails if the target's table or partition already has rows, unless the run is to append or to replace.
-pub(super) fn require_free(
+pub(super) async fn require_free(
     folder: &Folder,
     table: Option<&DeltaTable>,
     target: &SinkTarget,
 ) -> Result<(), RowsError> {
     let may_change = matches!(target.existing, Some(IfExists::Append | IfExists::Replace));
-    if may_change || !table.is_some_and(|table| has_rows(table, target)) {
+    if may_change || !has_rows(folder, table, target).await? {
         return Ok(());
     }
     let what = if target.partition().is_entire_table() { "table" } else { "partition" };
@@ -428,7 +435,7 @@ pub fn columns(schema: &Schema) -> Result<Vec<StructField>, DeltaTableError> {
 
 /// Whether the table has committed this run, or a later run of the same job.
 pub async fn has_committed(table: &DeltaTable, run: &RunKey) -> Result<bool, DeltaTableError> {
-    let last = table.snapshot()?.snapshot().transaction_version(table.log_store().as_ref(), &run.job).await?;
+    let last = table.state()?.snapshot().transaction_version(table.log_store().as_ref(), &run.job).await?;
     Ok(last.is_some_and(|last| last >= run.number))
 }
 
@@ -542,7 +549,7 @@ pub(crate) mod tests {
             sink.finish().await.unwrap();
         }
         let table = deltalake_core::open_table(Folder::open(&to).unwrap().url).await.unwrap();
-        assert_eq!((table.version(), table.get_file_uris().unwrap().count()), (Some(3), 4));
+        assert_eq!((table.version(), table.get_file_uris().await.unwrap().count()), (Some(3), 4));
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -607,7 +614,7 @@ pub(crate) mod tests {
             }
             assert!(folder.path().join("_delta_log/_last_checkpoint").exists());
             let table = open(&Folder::open(&to).unwrap()).await.unwrap().unwrap();
-            assert_eq!(serde_json::to_string(table.snapshot().unwrap().protocol()).unwrap(), protocol);
+            assert_eq!(serde_json::to_string(table.state().unwrap().protocol()).unwrap(), protocol);
             assert!(Sink::open(&target, rows("other").schema()).await.is_err());
         }
     }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use deltalake_core::kernel::transaction::{CommitBuilder, CommitProperties};
-use deltalake_core::kernel::{Action, Add, MetadataExt, StructField, StructType, Transaction};
+use deltalake_core::kernel::{Action, Add, StructField, StructType, Transaction};
 use deltalake_core::operations::create::CreateBuilder;
 use deltalake_core::protocol::{DeltaOperation, SaveMode};
 use deltalake_core::{DeltaTable, DeltaTableError};
@@ -50,7 +50,7 @@ impl UncommittedFiles {
 
     /// Whether the files still match the table's partition columns and schema.
     fn fit(&self, table: &DeltaTable, target: &SinkTarget) -> bool {
-        let Ok(snapshot) = table.snapshot() else { return false };
+        let Ok(snapshot) = table.state() else { return false };
         let columns = snapshot.metadata().partition_columns();
         let has_partitions = |file: &Add| {
             file.partition_values.len() == columns.len()
@@ -71,7 +71,7 @@ impl UncommittedFiles {
         let Some(name) = self.added.first().and_then(|file| file.path.rsplit('/').next()) else {
             return Ok(false);
         };
-        Ok(table.snapshot()?.log_data().iter().any(|file| file.path().ends_with(name)))
+        Ok(table.eager_snapshot().await?.log_data().iter().any(|file| file.path().ends_with(name)))
     }
 }
 
@@ -114,7 +114,7 @@ pub(super) async fn commit(
             }
         }
 
-        delta::require_free(folder, table.as_ref(), target)?;
+        delta::require_free(folder, table.as_ref(), target).await?;
         if table.as_ref().is_some_and(|table| !written.fit(table, target)) {
             let reason =
                 "the table's columns or partitions have changed since the rows were written; start a new run";
@@ -156,18 +156,18 @@ async fn try_to_commit(
         return created.await.map(drop);
     };
 
-    let snapshot = table.snapshot()?;
+    let snapshot = table.state()?;
     let replaces = target.existing == Some(IfExists::Replace);
     if replaces {
         actions.extend(
-            delta::files_in(table, target).iter().map(|file| Action::Remove(file.remove_action(true))),
+            delta::files_in(table, target).await?.iter().map(|file| Action::Remove(file.remove_action(true))),
         );
     }
 
     let may_change_columns = !written.added.is_empty() && !delta::keeps_columns(table, target);
     if may_change_columns && !written.has_columns_of(&snapshot.schema()) {
         let columns = StructType::try_new(written.columns.clone())?;
-        actions.push(Action::Metadata(snapshot.metadata().clone().with_schema(&columns)?));
+        actions.push(Action::Metadata(snapshot.metadata().clone().with_schema(columns.into())?));
     }
 
     let operation = DeltaOperation::Write {

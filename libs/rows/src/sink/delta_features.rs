@@ -4,7 +4,7 @@
 use buoyant_kernel::table_properties::TableProperties;
 use deltalake_core::DeltaTable;
 use deltalake_core::kernel::transaction::TableReference;
-use deltalake_core::kernel::{EagerSnapshot, Metadata, Protocol};
+use deltalake_core::kernel::{Metadata, Protocol, Snapshot};
 use serde_json::Value;
 
 /// Features that the protocol may list. `changeDataFeed` requires nothing of a writer that only adds and removes entire
@@ -13,12 +13,12 @@ const ACCEPTED: [&str; 4] = ["changeDataFeed", "invariants", "checkConstraints",
 
 /// A snapshot whose protocol omits the accepted features. That protocol is only checked, and never committed.
 pub(super) struct WritableSnapshot<'a> {
-    snapshot: &'a EagerSnapshot,
+    snapshot: &'a Snapshot,
     protocol: Protocol,
 }
 
 impl<'a> WritableSnapshot<'a> {
-    pub(super) fn new(snapshot: &'a EagerSnapshot) -> Self {
+    pub(super) fn new(snapshot: &'a Snapshot) -> Self {
         let protocol = without_accepted(snapshot.protocol()).unwrap_or_else(|| snapshot.protocol().clone());
         Self { snapshot, protocol }
     }
@@ -49,7 +49,7 @@ impl TableReference for WritableSnapshot<'_> {
         self.snapshot.metadata()
     }
 
-    fn eager_snapshot(&self) -> &EagerSnapshot {
+    fn snapshot(&self) -> &Snapshot {
         self.snapshot
     }
 }
@@ -66,5 +66,5 @@ pub(super) fn unsupported_in_use(table: &Metadata) -> Option<&'static str> {
 }
 
 pub(super) fn has_change_feed(table: &DeltaTable) -> bool {
-    table.snapshot().is_ok_and(|it| it.table_config().enable_change_data_feed == Some(true))
+    table.state().is_ok_and(|it| it.table_config().enable_change_data_feed == Some(true))
 }

@@ -54,7 +54,7 @@ async fn has_rows(target: &SinkTarget) -> Result<bool, RowsError> {
     }
     match target.shared_folder()? {
         (folder, SinkFormat::Delta) => {
-            Ok(delta::writable(&folder, &target).await?.is_some_and(|table| delta::has_rows(&table, &target)))
+            delta::has_rows(&folder, delta::writable(&folder, &target).await?.as_ref(), &target).await
         }
         (folder, _) => any_has_rows(&folder, &folder.data_files().await?).await,
     }

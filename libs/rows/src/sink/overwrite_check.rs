@@ -55,9 +55,10 @@ impl SinkTarget {
     /// The names of the Delta table's files that this target replaces. They are unique even without their folders.
     async fn replaced_file_names(&self, table: &str) -> Result<BTreeSet<String>, RowsError> {
         let Some(folder) = Folder::existing(table)? else { return Ok(BTreeSet::new()) };
-        let table = delta::writable(&folder, self).await?;
-        let files = table.iter().flat_map(|table| delta::files_in(table, self));
-        Ok(files.map(|file| file_name(&file.path()).to_owned()).collect())
+        let Some(table) = delta::writable(&folder, self).await? else { return Ok(BTreeSet::new()) };
+        let files =
+            delta::files_in(&table, self).await.map_err(|error| RowsError::storage(&folder.name, error))?;
+        Ok(files.iter().map(|file| file_name(&file.path()).to_owned()).collect())
     }
 }
 

@@ -218,7 +218,7 @@ pub async fn require_free(target: &SinkTarget) -> Result<(), RowsError> {
     let (target, folder, format) = resolve_folder(target).await?;
     match format {
         SinkFormat::Delta => {
-            delta::require_free(&folder, delta::writable(&folder, &target).await?.as_ref(), &target)
+            delta::require_free(&folder, delta::writable(&folder, &target).await?.as_ref(), &target).await
         }
         _ => require_empty(&folder, target.existing, "").await.map(drop),
     }
@@ -741,7 +741,7 @@ mod tests {
         }
         let (visible, _) = target.shared_folder().unwrap();
         let table = deltalake_core::open_table(visible.url.clone()).await.unwrap();
-        assert_eq!((table.version(), table.get_file_uris().unwrap().count()), (Some(1), 4));
+        assert_eq!((table.version(), table.get_file_uris().await.unwrap().count()), (Some(1), 4));
         assert_eq!(
             Vec::from_iter(files_read(&target, "", &run(4)).await.unwrap().names),
             ["day-1.csv", "day-2.csv"]

@@ -114,9 +114,9 @@ async fn a_delta_table_gets_all_rows_with_one_commit() {
             .unwrap()
     };
     let table = open().await;
-    assert_eq!((table.version(), table.get_file_uris().unwrap().count()), (Some(1), 2));
+    assert_eq!((table.version(), table.get_file_uris().await.unwrap().count()), (Some(1), 2));
     write(&to, None, Some(IfExists::Replace)).await.unwrap();
-    assert_eq!(open().await.get_file_uris().unwrap().count(), 1);
+    assert_eq!(open().await.get_file_uris().await.unwrap().count(), 1);
     assert!(write(&to, None, Some(IfExists::Refuse)).await.is_err());
 }
 

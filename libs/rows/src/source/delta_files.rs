@@ -67,14 +67,14 @@ pub(super) async fn list(
     let invalid = |error| RowsError::storage(address, error);
     let table =
         deltalake_core::open_table(folder.url.clone()).await.map_err(|error| invalid(error.to_string()))?;
-    let snapshot = table.snapshot().map_err(|error| invalid(error.to_string()))?;
+    let snapshot = table.eager_snapshot().await.map_err(|error| invalid(error.to_string()))?;
     let mapping = snapshot.metadata().configuration().get("delta.columnMapping.mode");
     if mapping.is_some_and(|mode| mode == "id" || mode == "name") {
         let reason = "its files call the columns by other names (column mapping), which is not supported; copy it into a table without that first, with CREATE TABLE … AS SELECT";
         return Err(RowsError::file(address, reason));
     }
 
-    let schema = snapshot.snapshot().arrow_schema();
+    let schema = snapshot.arrow_schema();
     let columns = snapshot.metadata().partition_columns();
     let filters = Vec::from_iter(wanted.iter().map(|segments| FileFilter::new(segments, columns)));
 

@@ -143,7 +143,7 @@ fn change(days: &BTreeMap<u32, Sums>, tests: usize, estimate: impl Fn(Sums) -> (
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

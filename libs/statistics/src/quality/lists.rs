@@ -188,7 +188,7 @@ fn each_metric(measure: impl Fn(usize) -> EstimateResult) -> MetricValues {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::Alpha;

@@ -87,7 +87,7 @@ fn squares_around(point: f64, sums: &Moments) -> f64 {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::sums::{Fixed, Stratum};

@@ -2,7 +2,7 @@
 //! constant, tries to look better. It passes at most 5% of the time, and an equal one mostly does.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_statistics::Alpha;
 use starling_statistics::quality::lists::{self, AssignedList, ListScores};
 use starling_statistics::quality::{

@@ -2,7 +2,7 @@
 //! arms. They measure how often a difference is found that does not exist.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_statistics::Alpha;
 use starling_statistics::confidence::{AsymptoticSequence, RunningPValue};
 use starling_statistics::experiment::{

@@ -2,7 +2,7 @@
 //! on the same draws, and rarely between equal arms. `STARLING_TEST_ALL_CASES=1` runs all settings.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_statistics::confidence::RunningPValue;
 use starling_statistics::experiment::{
     ArmComparison, ArmData, Design, Direction, Recommendation, ValueKind, decide,

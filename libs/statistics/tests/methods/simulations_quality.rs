@@ -2,7 +2,7 @@
 //! the truth 93 to 97% of the time, and 92 to 98% with repeated keys or few positives.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_statistics::quality::{ClassSample, Estimate, LabelledSample, Metric, NumberSample, Units};
 use starling_statistics::{Alpha, Interval};
 

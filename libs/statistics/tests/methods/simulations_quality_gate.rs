@@ -2,7 +2,7 @@
 //! and an equal one at least 80% of the time with the recommended number of labels.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_statistics::Alpha;
 use starling_statistics::quality::{
     ClassSample, Coverage, CustomMetric, Estimate, LabelledSample, Metric, RatioSample, RatioTerm, Units,

@@ -2,7 +2,7 @@
 //! between the arms, and others have none.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_statistics::confidence::RunningPValue;
 use starling_statistics::experiment::{ArmData, Design, Direction, Recommendation, ValueKind, decide};
 use starling_statistics::sums::{ArmSums, Fixed, Stratum};

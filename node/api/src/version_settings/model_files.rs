@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use digest_io::IoWrapper;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 use starling_engine::bundle::{GOLDEN_FOLDER, OPTIONS_FILE, is_bundle};
@@ -85,7 +86,7 @@ fn is_test_data(name: &str) -> bool {
 }
 
 fn digest(mut file: impl Read) -> io::Result<Vec<u8>> {
-    let mut hasher = Sha256::new();
+    let mut hasher = IoWrapper(Sha256::new());
     io::copy(&mut file, &mut hasher)?;
-    Ok(hasher.finalize().to_vec())
+    Ok(hasher.0.finalize().to_vec())
 }

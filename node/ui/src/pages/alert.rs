@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::extract::Path;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use starling_api::deliveries::state_name;
 use starling_monitoring::alerts::Alert as Spec;
@@ -179,7 +179,7 @@ async fn gather(api: &AdminApi, name: String, now: Timestamp) -> Result<Alert, S
     })
 }
 
-fn show(alert: &Alert, view: &PageContext) -> Markup {
+fn show(alert: &Alert, view: &PageContext) -> Html {
     let ResourceRow { name, summary, is_terminating, .. } = &alert.resource;
     let subjects = alert.episodes.iter().map(|episode| episode.about.as_str());
     html! {
@@ -211,7 +211,7 @@ fn show(alert: &Alert, view: &PageContext) -> Markup {
 }
 
 /// Shows the contacts, the severity and the runbook.
-fn recipients(spec: &Spec, view: &PageContext) -> Markup {
+fn recipients(spec: &Spec, view: &PageContext) -> Html {
     html! {
         p {
             "Severity " (spec.severity.name()) ", notifies "
@@ -226,7 +226,7 @@ fn recipients(spec: &Spec, view: &PageContext) -> Markup {
 }
 
 /// A link, if the text is the address of a page. Other addresses could run scripts.
-fn link_if_http(text: &str) -> Markup {
+fn link_if_http(text: &str) -> Html {
     let begins =
         |scheme: &str| text.get(..scheme.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(scheme));
     html! {
@@ -235,7 +235,7 @@ fn link_if_http(text: &str) -> Markup {
 }
 
 /// Renders the current evaluation of the alert's condition for each subject.
-fn render_evaluation(readings: &[Reading], view: &PageContext) -> Markup {
+fn render_evaluation(readings: &[Reading], view: &PageContext) -> Html {
     html! {
         @if readings.is_empty() {
             p.soft { "The condition is not met for anything now." }

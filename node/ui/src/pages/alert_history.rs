@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use starling_api::deliveries::{Deliveries, state_name};
 use starling_proto::admin::resources_server::Resources;
@@ -225,7 +225,7 @@ async fn newest_details(
     Ok((details, seen < limit))
 }
 
-pub(super) fn section(alert: &str, history: &Result<AlertHistory, Status>, view: &PageContext) -> Markup {
+pub(super) fn section(alert: &str, history: &Result<AlertHistory, Status>, view: &PageContext) -> Html {
     let rendered = |history: &AlertHistory| {
         html! {
             @if history.is_empty() {

@@ -3,7 +3,7 @@
 use axum::extract::Path;
 use http::HeaderMap;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use starling_domain::decision::Decision;
 use starling_monitoring::feedback::label::BATCH_NODE;
@@ -85,7 +85,7 @@ async fn gather(api: &AdminApi, id: String, reads_inference_log: bool) -> Result
     Ok(DecisionPageData { id, is_from_job, explanation, routing_record, record, has_shap_settings })
 }
 
-fn show(data: &DecisionPageData, view: &PageContext) -> Markup {
+fn show(data: &DecisionPageData, view: &PageContext) -> Html {
     let DecisionPageData { id, explanation, .. } = data;
     let record = data.record.as_ref().and_then(|record| record.as_ref().ok());
     let predictions = record.map(|record| record.predictions.as_slice()).unwrap_or_default();
@@ -144,7 +144,7 @@ fn render_rows(
     record: &ExplainPredictionsResponse,
     rows: &[LoggedRow],
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let sql = format!("SELECT * FROM \"{}\" WHERE decision = '{id}' ORDER BY \"row\"", record.model);
     let all_rows = format!("{}?sql={}", view.link(&["query"]), encoded(&sql));
     let render = |(row, prediction): (&LoggedRow, &ExplainedPrediction)| {
@@ -170,7 +170,7 @@ fn render_rows(
     }
 }
 
-fn render_factors(predictions: &[ExplainedPrediction], rows: &[LoggedRow]) -> Markup {
+fn render_factors(predictions: &[ExplainedPrediction], rows: &[LoggedRow]) -> Html {
     if let Some(unexplained) = predictions.iter().find(|prediction| prediction.factors.is_none()) {
         return html! { p.soft.long { (parts::message(&unexplained.factors_note)) } };
     }
@@ -179,7 +179,7 @@ fn render_factors(predictions: &[ExplainedPrediction], rows: &[LoggedRow]) -> Ma
     factors::show(&all.unwrap_or_default(), rows)
 }
 
-fn render_assignment(explanation: &Explanation, view: &PageContext) -> Markup {
+fn render_assignment(explanation: &Explanation, view: &PageContext) -> Html {
     html! {
         p {
             @if explanation.version.is_empty() { "The request named its version itself" }
@@ -201,7 +201,7 @@ fn render_logged_request(
     row: &LoggedRow,
     prediction: &ExplainedPrediction,
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let text = |column: &str| row.get(column).and_then(Value::as_str).unwrap_or_default();
     let number = |column: &str| row.get(column).and_then(Value::as_u64).unwrap_or_default();
     let routed_to = match (&data.routing_record, &data.explanation) {
@@ -241,7 +241,7 @@ fn render_logged_request(
     render_request(&facts, &further_rows, view)
 }
 
-fn render_routing_record(record: &DecisionRecord, view: &PageContext) -> Markup {
+fn render_routing_record(record: &DecisionRecord, view: &PageContext) -> Html {
     let facts = RequestFacts {
         version: if record.retried_on.is_empty() { &record.version } else { &record.retried_on },
         routed_to: &record.version,
@@ -259,7 +259,7 @@ fn render_routing_record(record: &DecisionRecord, view: &PageContext) -> Markup 
     render_request(&facts, &parameters, view)
 }
 
-fn render_request(facts: &RequestFacts<'_>, further_rows: &Markup, view: &PageContext) -> Markup {
+fn render_request(facts: &RequestFacts<'_>, further_rows: &Html, view: &PageContext) -> Html {
     let RequestFacts { version, routed_to, answered_by, outcome, arrived, latency_us, principal } = *facts;
     html! {
         p.long {
@@ -292,7 +292,7 @@ fn variable(value: Option<&Variable>) -> String {
 }
 
 /// Renders a value of the inference log. A JSON object stands for a file, as the SQL function `thumbnail` returns it.
-fn logged_value(value: &Value) -> Markup {
+fn logged_value(value: &Value) -> Html {
     if let Some(files) = value.as_array().filter(|values| values.iter().any(Value::is_object)) {
         return html! { @for file in files { div { (logged_value(file)) } } };
     }
@@ -313,7 +313,7 @@ fn logged_value(value: &Value) -> Markup {
 }
 
 /// Inputs, outputs and parameters of a row, each with its value.
-fn recorded_row(row: &LoggedRow) -> Markup {
+fn recorded_row(row: &LoggedRow) -> Html {
     let groups = [
         ("inputs", "Inputs"),
         ("outputs", "Outputs"),

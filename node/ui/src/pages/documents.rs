@@ -2,7 +2,7 @@
 //! such as an alert or a job.
 
 use axum::extract::Path;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_control::catalog::{KINDS, find_kind};
 use starling_monitoring::alerts::Silence;
 use starling_monitoring::inference_log::drift::drift_reference::DriftReference;
@@ -82,7 +82,7 @@ pub(super) fn is_part_of_model(plural: &str) -> bool {
 
 /// Tabs for the lists of the kinds that users write themselves. They are shown above a list, which may be
 /// long.
-pub(super) fn kinds(selected_plural: &str, view: &PageContext) -> Markup {
+pub(super) fn kinds(selected_plural: &str, view: &PageContext) -> Html {
     html! {
         nav.choice.after aria-label="Kinds of resources" {
             @for kind in KINDS.iter().filter(|kind| kind.plural == selected_plural || !is_part_of_model(kind.plural)) {
@@ -100,7 +100,7 @@ fn title(kind: &KindInfo) -> String {
     kind.model_field().map_or_else(|| first.to_uppercase() + rest, str::to_owned)
 }
 
-fn show<Row>(kind: &KindInfo, table: &HtmlTable<'_, Row>, declared: &[Row], view: &PageContext) -> Markup {
+fn show<Row>(kind: &KindInfo, table: &HtmlTable<'_, Row>, declared: &[Row], view: &PageContext) -> Html {
     let create_command = match kind.plural {
         "silences" => "starling alert silence ALERT --for 1h".to_owned(),
         "tokens" => "starling token create NAME --role viewer".to_owned(),

@@ -3,7 +3,7 @@
 
 use futures::StreamExt;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::deliveries::event_text;
 use starling_proto::admin::{EventRecord, EventsRequest};
 use starling_strings::shorten;
@@ -56,7 +56,7 @@ async fn gather(api: &AdminApi, view: &PageContext) -> Events {
     events
 }
 
-fn show(events: &Events, view: &PageContext) -> Markup {
+fn show(events: &Events, view: &PageContext) -> Html {
     let Events { records, problem } = events;
     html! {
         div.lead {
@@ -92,7 +92,7 @@ fn show(events: &Events, view: &PageContext) -> Markup {
     }
 }
 
-fn row(record: &EventRecord, view: &PageContext) -> Markup {
+fn row(record: &EventRecord, view: &PageContext) -> Html {
     let EventRecord { log_index, wall_time_us, principal, kind, json, words, about, .. } = record;
     let at = Timestamp::from_microsecond(*wall_time_us as i64).unwrap_or_default();
     let short_json = shorten(json, CHARACTERS_MAX);

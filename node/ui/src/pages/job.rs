@@ -2,7 +2,7 @@
 
 use axum::extract::{Form, Path};
 use jiff::SignedDuration;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use starling_api::job_runs::RunView;
 use starling_jobs::Job as Spec;
@@ -110,7 +110,7 @@ const COLUMNS: [ColumnDef<RunView>; 8] = [
 ];
 
 /// The date whose data a run scores, if a schedule or a caller has chosen one, and the run's ids.
-fn run_name(RunView { id, run, .. }: &RunView, view: &PageContext) -> Markup {
+fn run_name(RunView { id, run, .. }: &RunView, view: &PageContext) -> Html {
     html! {
         @if !run.day.is_empty() {
             div { "for " (run.day) }
@@ -122,7 +122,7 @@ fn run_name(RunView { id, run, .. }: &RunView, view: &PageContext) -> Markup {
     }
 }
 
-fn stage(run: &Run) -> Markup {
+fn stage(run: &Run) -> Html {
     let word = run.state.name();
     html! {
         @match run.state {
@@ -176,7 +176,7 @@ impl Job {
         )
     }
 
-    fn offer(&self, steering: JobAction, view: &PageContext) -> Markup {
+    fn offer(&self, steering: JobAction, view: &PageContext) -> Html {
         let name = &self.resource.name;
         let cancel_effect = self.cancel_effect();
         let (verb, button, class, question, effect) = match (steering, self.is_stream()) {
@@ -255,7 +255,7 @@ async fn gather(api: &AdminApi, name: String, span_s: u64) -> Result<Job, Status
     })
 }
 
-fn show(job: &Job, view: &PageContext) -> Markup {
+fn show(job: &Job, view: &PageContext) -> Html {
     let name = &job.resource.name;
     html! {
         div.lead {
@@ -282,7 +282,7 @@ fn show(job: &Job, view: &PageContext) -> Markup {
 }
 
 /// Describes the job in a line, with a link to its model.
-fn summary(job: &Job, view: &PageContext) -> Markup {
+fn summary(job: &Job, view: &PageContext) -> Html {
     let summary = &job.resource.summary;
     let spec = job.spec.as_ref();
     let after_model = spec.and_then(|spec| Some((&spec.model, summary.strip_prefix(&spec.model)?)));
@@ -295,7 +295,7 @@ fn summary(job: &Job, view: &PageContext) -> Markup {
 }
 
 /// Describes how many messages of a stream could not be scored, and where they are stored.
-fn dead_letters(spec: &Spec, run_view: &RunView) -> Markup {
+fn dead_letters(spec: &Spec, run_view: &RunView) -> Html {
     let sum = |of: fn(&StreamReport) -> u64| job_parts::streams(run_view).map(of).sum::<u64>();
     let messages = sum(|stream| stream.messages);
     let dead = sum(|stream| stream.dead);
@@ -313,7 +313,7 @@ fn dead_letters(spec: &Spec, run_view: &RunView) -> Markup {
     }
 }
 
-fn missing_dates(job: &Job) -> Markup {
+fn missing_dates(job: &Job) -> Html {
     html! {
         @if !job.missing_dates.is_empty() {
             section {
@@ -326,7 +326,7 @@ fn missing_dates(job: &Job) -> Markup {
     }
 }
 
-fn runs(job: &Job, view: &PageContext) -> Markup {
+fn runs(job: &Job, view: &PageContext) -> Html {
     let newest: Vec<RunView> = job.runs.iter().rev().cloned().collect();
     html! {
         section {

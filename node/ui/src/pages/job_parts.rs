@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use jiff::SignedDuration;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::job_runs::RunView;
 use starling_jobs::protocol::StreamReport;
 use starling_jobs::run::{Partition, RunStage};
@@ -114,7 +114,7 @@ const NODE_COLUMNS: [ColumnDef<NumberedPart>; 7] = [
     },
 ];
 
-fn node(id: &str, view: &PageContext) -> Markup {
+fn node(id: &str, view: &PageContext) -> Html {
     html! { a href=(view.link(&["nodes", id])) { (id) } }
 }
 
@@ -123,7 +123,7 @@ pub(super) fn streams(run_view: &RunView) -> impl Iterator<Item = &StreamReport>
     run_view.parts.iter().filter_map(|(_, part)| part.stream.as_ref())
 }
 
-pub(super) fn section(job: &str, run_view: &RunView, view: &PageContext) -> Markup {
+pub(super) fn section(job: &str, run_view: &RunView, view: &PageContext) -> Html {
     let command = format!("starling describe job {job}");
     if streams(run_view).next().is_some() {
         return html! { section { (heading("Nodes", &command)) (NODES.excerpt(&run_view.parts, view)) } };
@@ -150,7 +150,7 @@ pub(super) fn section(job: &str, run_view: &RunView, view: &PageContext) -> Mark
 }
 
 /// Shows the progress of the run as headline figures.
-fn progress(run_view: &RunView, view: &PageContext) -> Markup {
+fn progress(run_view: &RunView, view: &PageContext) -> Html {
     let rows = run_view.rows();
     let bad = run_view.bad_rows();
     let expected = run_view.run.expected_rows.filter(|expected| *expected > 0);
@@ -176,7 +176,7 @@ fn progress(run_view: &RunView, view: &PageContext) -> Markup {
     }
 }
 
-fn scoring(run_view: &RunView, view: &PageContext) -> Markup {
+fn scoring(run_view: &RunView, view: &PageContext) -> Html {
     let open: Vec<NumberedPart> =
         run_view.parts.iter().filter(|(_, part)| !part.is_done()).cloned().collect();
     let done = run_view.parts.len() - open.len();
@@ -193,7 +193,7 @@ fn scoring(run_view: &RunView, view: &PageContext) -> Markup {
 }
 
 /// Draws a square for each part. `run_view.parts` omits the parts that were never assigned to a node.
-fn squares(run_view: &RunView) -> Markup {
+fn squares(run_view: &RunView) -> Html {
     let known: BTreeMap<u32, &Partition> =
         run_view.parts.iter().filter_map(|(number, part)| Some((number.parse().ok()?, part))).collect();
     html! {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use futures::TryStreamExt;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{LogsRequest, LogsResponse, Model, Version};
 use starling_server::telemetry::{displayed_text, level_of};
 use starling_strings::shorten;
@@ -170,7 +170,7 @@ fn is_about_other_version(line: &str, version: &Version) -> bool {
 }
 
 /// A section of a model's page; nothing if there are no lines.
-pub(super) fn model_section(log: &LogData, model: &str, view: &PageContext) -> Markup {
+pub(super) fn model_section(log: &LogData, model: &str, view: &PageContext) -> Html {
     html! { @if !log.lines.is_empty() {
         section {
             (heading("Warnings", &format!("starling logs --all-nodes --model {model}")))
@@ -254,14 +254,14 @@ fn label_in(fields: &str, versions: &[Version]) -> Option<String> {
 }
 
 /// Renders the filter form and the lines. A view of all nodes shows the node of each line.
-pub(super) fn show(log: &Result<LogData, Status>, has_all_nodes: bool, view: &PageContext) -> Markup {
+pub(super) fn show(log: &Result<LogData, Status>, has_all_nodes: bool, view: &PageContext) -> Html {
     html! {
         (form(view))
         (or_error(log, |log| lines(log, has_all_nodes, view)))
     }
 }
 
-fn form(view: &PageContext) -> Markup {
+fn form(view: &PageContext) -> Html {
     let local = |name: &str| {
         let at = moment(view, name).ok().flatten()?;
         Some(at.to_zoned_datetime(view.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S").to_string())
@@ -290,7 +290,7 @@ fn form(view: &PageContext) -> Markup {
     }
 }
 
-fn lines(log: &LogData, has_all_nodes: bool, view: &PageContext) -> Markup {
+fn lines(log: &LogData, has_all_nodes: bool, view: &PageContext) -> Html {
     html! {
         @for (node_id, reason) in &log.unresponsive_nodes { p.wait { "Node " (node_id) " is missing: " (reason) } }
         @if log.lines.is_empty() {
@@ -327,7 +327,7 @@ fn lines(log: &LogData, has_all_nodes: bool, view: &PageContext) -> Markup {
     }
 }
 
-fn level(level: &str) -> Markup {
+fn level(level: &str) -> Html {
     match level {
         "ERROR" => state(Tone::Error, "error"),
         "WARN" => state(Tone::Waits, "warning"),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{self, Route, SignalValue, SignalsResponse, VersionTraffic};
 use starling_resources::signals::Signal;
 use tonic::Status;
@@ -136,7 +136,7 @@ pub(super) async fn add_series(api: &AdminApi, view: &PageContext, models: &mut 
     rates::add(api, view, &TABLE, "model", models, |model, values| model.series = Some(values)).await;
 }
 
-fn render_weights(weights: &[(String, u32)]) -> Markup {
+fn render_weights(weights: &[(String, u32)]) -> Html {
     html! {
         @if weights.is_empty() { span.soft { "no traffic" } }
         @for (index, (version, ppm)) in weights.iter().enumerate() {
@@ -165,7 +165,7 @@ async fn gather(api: &AdminApi) -> Result<Vec<ModelRow>, Status> {
     Ok(models)
 }
 
-fn show(models: &[ModelRow], view: &PageContext) -> Markup {
+fn show(models: &[ModelRow], view: &PageContext) -> Html {
     html! {
         div.lead {
             div { h1 { "Models" } }

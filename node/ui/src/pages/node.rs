@@ -4,7 +4,7 @@ use axum::extract::{Form, Path};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use starling_api::protocol::{REMOVAL_IN_PROGRESS, REMOVAL_LOSES_DATA, REMOVAL_WITHOUT_FLAG, is_removal};
 use starling_domain::handover::HANDOVER_SINCE;
@@ -117,7 +117,7 @@ async fn gather(api: &AdminApi, view: &PageContext, node_id: u64) -> Result<Node
     Ok(NodePage { address: node.peer_address.clone(), node: NodeRow::from(node), series, node_versions, log })
 }
 
-fn show(page: &NodePage, view: &PageContext) -> Markup {
+fn show(page: &NodePage, view: &PageContext) -> Html {
     let NodePage { node, address, series, node_versions, log } = page;
     let role = match (node.leads, node.votes) {
         (true, _) => "Leader",
@@ -164,7 +164,7 @@ fn show(page: &NodePage, view: &PageContext) -> Markup {
     }
 }
 
-fn plots(node: &str, series: &SeriesResponse, view: &PageContext) -> Markup {
+fn plots(node: &str, series: &SeriesResponse, view: &PageContext) -> Html {
     html! {
         @if !series.missing.is_empty() {
             p.wait { "The node did not report its metrics." }
@@ -173,7 +173,7 @@ fn plots(node: &str, series: &SeriesResponse, view: &PageContext) -> Markup {
     }
 }
 
-fn plot(node: &str, line: &Line, series: &SeriesResponse, view: &PageContext) -> Markup {
+fn plot(node: &str, line: &Line, series: &SeriesResponse, view: &PageContext) -> Html {
     let (scale, unit) = if line.unit == "ratio" { (100.0, "%") } else { (1.0, "") };
     let values: Vec<Option<f64>> =
         line.values.iter().map(|value| (!value.is_nan()).then_some(value * scale)).collect();

@@ -1,7 +1,7 @@
 //! `/ui/nodes`: the members of the cluster, and actions to drain them.
 
 use axum::extract::{Form, Path};
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{self, DrainNodeRequest, ListRequest, UndrainNodeRequest};
 use tonic::Status;
 
@@ -120,7 +120,7 @@ impl From<admin::Node> for NodeRow {
     }
 }
 
-fn name(node: &NodeRow, view: &PageContext) -> Markup {
+fn name(node: &NodeRow, view: &PageContext) -> Html {
     let role = match (node.leads, node.votes) {
         (true, _) => " leader",
         (false, true) => "",
@@ -139,12 +139,12 @@ fn state_label(node: &NodeRow) -> (Option<Tone>, &'static str) {
     }
 }
 
-pub(super) fn render_state(node: &NodeRow) -> Markup {
+pub(super) fn render_state(node: &NodeRow) -> Html {
     let (tone, state_label) = state_label(node);
     tone.map_or_else(|| html! { span.soft { (state_label) } }, |tone| state(tone, state_label))
 }
 
-fn used(share: f64) -> Markup {
+fn used(share: f64) -> Html {
     html! { (bar(share)) (percent(share)) }
 }
 
@@ -191,7 +191,7 @@ pub(super) async fn gather(api: &AdminApi) -> Result<Vec<NodeRow>, Status> {
     Ok(known?.nodes.into_iter().map(with_load).collect())
 }
 
-fn show(nodes: &[NodeRow], view: &PageContext) -> Markup {
+fn show(nodes: &[NodeRow], view: &PageContext) -> Html {
     html! {
         div.lead {
             div { h1 { "Nodes" } }

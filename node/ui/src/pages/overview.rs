@@ -2,7 +2,7 @@
 //! steps.
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::deliveries::event_text;
 use starling_monitoring::alerts::Signal;
 use starling_proto::admin::{Change, EventRecord, Finding};
@@ -130,7 +130,7 @@ fn verdict(overview: &Overview) -> String {
     }
 }
 
-fn show(overview: &Overview, view: &PageContext) -> Markup {
+fn show(overview: &Overview, view: &PageContext) -> Html {
     let nodes = count_with_noun(overview.nodes.len(), "node");
     let alive = overview.nodes.iter().filter(|node| node.is_alive).count();
     let models = count_with_noun(overview.models_count, "model");
@@ -163,7 +163,7 @@ fn show(overview: &Overview, view: &PageContext) -> Markup {
     }
 }
 
-fn drift_links(models: &[String], view: &PageContext) -> Markup {
+fn drift_links(models: &[String], view: &PageContext) -> Html {
     let address = |model: &str| {
         if view.may("Query") { view.link(&["models", model, "drift"]) } else { view.link(&["models", model]) }
     };
@@ -197,7 +197,7 @@ fn state_label(finding: &Finding) -> (Tone, &'static str) {
     }
 }
 
-fn finding(found: &Finding, silences: &[SilenceRow], now: Timestamp, view: &PageContext) -> Markup {
+fn finding(found: &Finding, silences: &[SilenceRow], now: Timestamp, view: &PageContext) -> Html {
     let Finding { signal, about, kind, name, severity, .. } = found;
     let (tone, word) =
         if silences::covers_finding(silences, found) { (Tone::Waits, SILENCED) } else { state_label(found) };
@@ -233,7 +233,7 @@ fn finding(found: &Finding, silences: &[SilenceRow], now: Timestamp, view: &Page
     }
 }
 
-fn parts(overview: &Overview, view: &PageContext) -> Markup {
+fn parts(overview: &Overview, view: &PageContext) -> Html {
     let is_busy = !overview.rollouts.is_empty() || !overview.jobs.is_empty();
     let has_changes = !overview.changes.is_empty();
     let models = &overview.models[..overview.models.len().min(DISPLAYED_MAX)];
@@ -274,7 +274,7 @@ fn parts(overview: &Overview, view: &PageContext) -> Markup {
     }
 }
 
-fn recent_changes(changes: &[EventRecord], view: &PageContext) -> Markup {
+fn recent_changes(changes: &[EventRecord], view: &PageContext) -> Html {
     html! {
         ol.events {
             @for event in changes {
@@ -293,7 +293,7 @@ fn recent_changes(changes: &[EventRecord], view: &PageContext) -> Markup {
     }
 }
 
-fn under_way(overview: &Overview, view: &PageContext) -> Markup {
+fn under_way(overview: &Overview, view: &PageContext) -> Html {
     html! {
         ul.under {
             @for rollout in overview.rollouts.iter().take(DISPLAYED_MAX) {
@@ -320,7 +320,7 @@ fn under_way(overview: &Overview, view: &PageContext) -> Markup {
     }
 }
 
-fn first_steps(nodes: usize) -> Markup {
+fn first_steps(nodes: usize) -> Html {
     html! {
         ol.begin {
             li {

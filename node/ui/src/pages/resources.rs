@@ -1,7 +1,7 @@
 //! `/ui/jobs` and `/ui/alerts`: lists of declared resources, with their status.
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use starling_proto::admin;
 use tonic::Status;
@@ -133,12 +133,12 @@ impl ResourceRow {
     }
 }
 
-pub(super) fn link(resource: &ResourceRow, view: &PageContext) -> Markup {
+pub(super) fn link(resource: &ResourceRow, view: &PageContext) -> Html {
     let ResourceRow { name, plural, .. } = resource;
     html! { a class=[wrap_class(name)] href=(view.link(&[*plural, name])) { (name) } }
 }
 
-pub(super) fn render_state(resource: &ResourceRow) -> Markup {
+pub(super) fn render_state(resource: &ResourceRow) -> Html {
     let ResourceStatus { state: word, reason, .. } = &resource.status;
     let tone = match word.as_str() {
         _ if resource.is_terminating => Some((Tone::Waits, "being deleted")),
@@ -162,7 +162,7 @@ pub(super) async fn gather(api: &AdminApi, kind: &KindPage) -> Result<Vec<Resour
     Ok(resources.into_iter().map(|resource| ResourceRow::new(resource, kind.plural)).collect())
 }
 
-fn show(kind: &KindPage, resources: &[ResourceRow], view: &PageContext) -> Markup {
+fn show(kind: &KindPage, resources: &[ResourceRow], view: &PageContext) -> Html {
     html! {
         div.lead {
             div { h1 { (kind.title) } (documents::kinds(kind.plural, view)) }

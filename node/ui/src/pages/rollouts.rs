@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_monitoring::alerts::Signal;
 use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{self, Finding, ListRolloutsRequest, RolloutEnding, RolloutPhase};
@@ -97,7 +97,7 @@ impl RolloutRow {
         }
     }
 
-    pub(super) fn state(&self) -> Markup {
+    pub(super) fn state(&self) -> Html {
         let (tone, state_label) = self.state_label();
         html! {
             @if let Some(tone) = tone { (state(tone, state_label)) } @else { span.soft { (state_label) } }
@@ -133,7 +133,7 @@ impl From<admin::Rollout> for RolloutRow {
     }
 }
 
-pub(super) fn link(rollout: &RolloutRow, view: &PageContext) -> Markup {
+pub(super) fn link(rollout: &RolloutRow, view: &PageContext) -> Html {
     let RolloutRow { name, .. } = rollout;
     html! { a class=[wrap_class(name)] href=(view.link(&["rollouts", name])) { (name) } }
 }
@@ -160,7 +160,7 @@ pub(super) fn mark_waiting(rollouts: &mut [RolloutRow], findings: &[Finding]) {
     }
 }
 
-fn show(rollouts: &[RolloutRow], view: &PageContext) -> Markup {
+fn show(rollouts: &[RolloutRow], view: &PageContext) -> Html {
     html! {
         div.lead {
             div { h1 { "Rollouts" } }

@@ -2,7 +2,7 @@
 
 use axum::response::{IntoResponse, Redirect, Response};
 use futures::future::join_all;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_control::catalog::{KINDS, find_kind};
 use starling_domain::decision::Decision;
 use starling_proto::admin::ListRequest;
@@ -94,7 +94,7 @@ fn find_destinations(mut destinations: Vec<Destination>, text: &str) -> Vec<Dest
     destinations
 }
 
-fn show(text: &str, destinations: &[Destination], view: &PageContext) -> Markup {
+fn show(text: &str, destinations: &[Destination], view: &PageContext) -> Html {
     html! {
         div.lead { div {
             h1 {

@@ -7,7 +7,7 @@ use axum::Extension;
 use axum::extract::{Form, State};
 use axum::response::{IntoResponse, Redirect, Response};
 use http::{HeaderMap, StatusCode, header};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use starling_server::node::Node;
 use starling_server::servers::auth::session;
@@ -125,7 +125,7 @@ fn back_to(back: &str) -> Redirect {
     Redirect::to(&format!("./{back}"))
 }
 
-fn show(back: &str, refusal: &str) -> Markup {
+fn show(back: &str, refusal: &str) -> Html {
     html! {
         form.sign method="post" {
             h1 { "Sign in to Starling" }

@@ -4,7 +4,7 @@ use axum::extract::{Form, Path};
 use axum::response::IntoResponse;
 use http::StatusCode;
 use jiff::{Timestamp, Unit};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use starling_monitoring::alerts::{Silence, matches_pattern};
 use starling_proto::admin::{
@@ -107,7 +107,7 @@ impl SilenceRow {
     }
 
     /// Returns a text such as `errors for churn until 15:00: moving`.
-    fn describe(&self, view: &PageContext) -> Markup {
+    fn describe(&self, view: &PageContext) -> Html {
         let Silence { alert, only, comment, .. } = &self.silence;
         html! {
             (alert) @if let Some(only) = only { " for " (only) }
@@ -155,7 +155,7 @@ pub(super) fn covers_finding(silences: &[SilenceRow], finding: &Finding) -> bool
 }
 
 /// Lists the active silences of an alert.
-pub(super) fn list(alert: &str, silences: &[SilenceRow], view: &PageContext) -> Markup {
+pub(super) fn list(alert: &str, silences: &[SilenceRow], view: &PageContext) -> Html {
     let active = Vec::from_iter(silences.iter().filter(|row| row.is_active_for(alert)));
     html! {
         @if !active.is_empty() {
@@ -189,7 +189,7 @@ pub(super) fn offer<'a>(
     subjects: impl Iterator<Item = &'a str>,
     silences: &[SilenceRow],
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let name = Silence::generated_name(alert, None);
     let replaced = silences.iter().find(|row| row.is_active() && row.resource.name == name);
     let action = PageAction {
@@ -275,7 +275,7 @@ fn confirm_replacement(
     existing: &SilenceRow,
     form: &AddSilenceForm,
     view: &PageContext,
-) -> Markup {
+) -> Html {
     html! {
         div.lead { div {
             h1 { "Replace the existing silence?" }

@@ -1,7 +1,7 @@
 //! Plots the message rate and the consumer lag of a stream, which is a job that scores a Kafka topic.
 
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::SeriesResponse;
 use starling_proto::admin::series_response::Line;
 use tonic::Status;
@@ -15,7 +15,7 @@ use crate::view::PageContext;
 /// Signals of streams, with their titles.
 const SIGNALS: [(&str, &str); 2] = [("streamLag", "Consumer lag"), ("streamRate", "Messages per second")];
 
-pub(super) fn section(series: &Result<SeriesResponse, Status>, view: &PageContext) -> Markup {
+pub(super) fn section(series: &Result<SeriesResponse, Status>, view: &PageContext) -> Html {
     let span = TimeRange::new(view);
     html! {
         section {
@@ -25,7 +25,7 @@ pub(super) fn section(series: &Result<SeriesResponse, Status>, view: &PageContex
     }
 }
 
-fn plots(series: &SeriesResponse, span: &str, view: &PageContext) -> Markup {
+fn plots(series: &SeriesResponse, span: &str, view: &PageContext) -> Html {
     let missing: Vec<String> = series.missing.iter().map(u64::to_string).collect();
     html! {
         div.plots {
@@ -39,7 +39,7 @@ fn plots(series: &SeriesResponse, span: &str, view: &PageContext) -> Markup {
     }
 }
 
-fn plot(series: &SeriesResponse, line: &Line, title: &str, span: &str, view: &PageContext) -> Markup {
+fn plot(series: &SeriesResponse, line: &Line, title: &str, span: &str, view: &PageContext) -> Html {
     let known = |value: &f64| Some(*value).filter(|value| !value.is_nan());
     let values: Vec<Option<f64>> = line.values.iter().map(known).collect();
     let newest = values.last().copied().flatten().map_or_else(|| "unknown".to_owned(), number);

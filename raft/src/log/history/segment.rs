@@ -18,6 +18,7 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use digest_io::IoWrapper;
 use sha2::{Digest, Sha256};
 
 use super::SegmentInfo;
@@ -202,9 +203,9 @@ impl SealedSegment {
         }
         let file = File::open(path).map_err(|error| with_path(error, path))?;
         let mut body = file.take(sealed.body_end());
-        let mut hasher = Sha256::new();
+        let mut hasher = IoWrapper(Sha256::new());
         io::copy(&mut body, &mut hasher).map_err(|error| with_path(error, path))?;
-        if hasher.finalize()[..] != sealed.sha256 {
+        if hasher.0.finalize()[..] != sealed.sha256 {
             return Err(corrupt_error(path, "its SHA-256 is wrong"));
         }
         Ok(sealed)

@@ -11,7 +11,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_proto::peer::{JoinRequest, JoinResponse};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;

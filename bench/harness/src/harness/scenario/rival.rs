@@ -55,8 +55,8 @@ pub(super) fn run(bench: &Bench) -> Result<ScenarioResult> {
 
     // The measurements have the order of `entries`: for each model and number of clients, Triton and then Starling.
     let points = GOALS.iter().flat_map(|goal| CLIENTS.iter().map(move |clients| (goal, clients)));
-    for (((model, speedup), clients), pair) in points.zip(measurements.chunks_exact(2)) {
-        let [triton_series, starling_series] = pair else { continue };
+    for (((model, speedup), clients), pair) in points.zip(measurements.as_chunks::<2>().0) {
+        let [triton_series, starling_series] = pair;
         rows.push(Figure::new(
             NAME,
             format!("{model}, clients: {clients}: rate / Triton's"),

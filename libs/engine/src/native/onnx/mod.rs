@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_domain::Signature;
 use starling_domain::models::DataType;
 use starling_tensors::bytes_elements;

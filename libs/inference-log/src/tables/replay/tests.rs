@@ -8,7 +8,7 @@ use datafusion::arrow::datatypes::Float64Type;
 use datafusion::parquet::arrow::ArrowWriter;
 use datafusion::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use starling_rows::model::{Element, RunFailure, Tensor};
 use starling_rows::sink::{RunKey, SinkFormat};
 

@@ -77,7 +77,7 @@ impl ExistingColumns {
         let new = Self { kind: Kind::NewDelta, sets_types_of_later_runs: true, ..Self::default() };
         let Some(folder) = Folder::existing(name)? else { return Ok(new) };
         let Some(table) = delta::writable(&folder, target).await? else { return Ok(new) };
-        let snapshot = table.snapshot().map_err(|error| RowsError::storage(name, error))?;
+        let snapshot = table.state().map_err(|error| RowsError::storage(name, error))?;
         let schema = snapshot.snapshot().arrow_schema();
         Ok(Self {
             kind: if delta::keeps_columns(&table, target) { Kind::Delta } else { Kind::NewDelta },

@@ -13,7 +13,7 @@ use super::rewritten::{RewritingReader, Style};
 use crate::number_format::any_number;
 use crate::typing::{is_missing, is_missing_number};
 
-const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
+const DELIMITERS: [u8; 4] = *b",;\t|";
 /// Number of records that are read to compare delimiters.
 const SAMPLED_RECORDS: usize = 200;
 /// Length of the longest label in a metadata line, such as `Exported` in `Exported:;2026`.

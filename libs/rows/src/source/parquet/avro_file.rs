@@ -97,7 +97,7 @@ mod tests {
 
     /// A file with one row, whose `id` is a UUID.
     fn file() -> Vec<u8> {
-        let uuid = [("logicalType".to_owned(), "uuid".to_owned())].into_iter().collect();
+        let uuid = [("logicalType", "uuid")];
         let fields = vec![
             Field::new("id", DataType::FixedSizeBinary(16), false).with_metadata(uuid),
             Field::new("amount", DataType::Float64, true),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef, TimeUnit};
 use datafusion::catalog::{Session, TableProvider};
+use datafusion::common::parquet_config::DFTimeUnit;
 use datafusion::config::TableParquetOptions;
 use datafusion::datasource::listing::PartitionedFile;
 use datafusion::datasource::object_store::ObjectStoreUrl;
@@ -48,7 +49,7 @@ const CONCURRENT_METADATA_READS: usize = 16;
 
 /// Spark's old timestamps (INT96) are read as microseconds. Nanoseconds would overflow after the year 2262, and
 /// tables often use the year 9999 to mean "no end".
-const INT96_TIME_UNIT: &str = "us";
+const INT96_TIME_UNIT: DFTimeUnit = DFTimeUnit::Microsecond;
 
 /// Facts from the metadata at the end of each file.
 pub(in crate::source) struct TableSummary {
@@ -234,12 +235,12 @@ impl TableProvider for ParquetTable {
     async fn scan(
         &self,
         state: &dyn Session,
-        projection: Option<&Vec<usize>>,
+        projection: Option<&[usize]>,
         _filters: &[Expr],
         limit: Option<usize>,
     ) -> Result<Arc<dyn ExecutionPlan>, DataFusionError> {
         let mut options = TableParquetOptions::default();
-        options.global.coerce_int96 = Some(INT96_TIME_UNIT.to_owned());
+        options.global.coerce_int96 = Some(INT96_TIME_UNIT);
         let store = state.runtime_env().object_store(&self.store)?;
         let readers = CountingReaders(DefaultParquetFileReaderFactory::new(store));
         let source = ParquetSource::new(self.schema.clone())
@@ -249,7 +250,7 @@ impl TableProvider for ParquetTable {
         let is_large = state.config().batch_size() > BATCH_ROWS;
         let config = FileScanConfigBuilder::new(self.store.clone(), source)
             .with_file_group(FileGroup::new(self.files.clone()))
-            .with_projection_indices(projection.cloned())?
+            .with_projection_indices(projection.map(<[usize]>::to_vec))?
             .with_limit(limit)
             .with_batch_size(Some(if is_large { self.large_batch_rows } else { self.batch_rows }))
             .build();

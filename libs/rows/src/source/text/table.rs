@@ -372,12 +372,12 @@ impl TableProvider for TextTable {
     async fn scan(
         &self,
         state: &dyn Session,
-        projection: Option<&Vec<usize>>,
+        projection: Option<&[usize]>,
         _filters: &[Expr],
         limit: Option<usize>,
     ) -> Result<Arc<dyn ExecutionPlan>, DataFusionError> {
         let all = || (0..self.schema.fields().len()).collect();
-        let picked = projection.cloned().unwrap_or_else(all);
+        let picked = projection.map(<[usize]>::to_vec).unwrap_or_else(all);
         for position in &picked {
             let field = self.schema.field(*position);
             let source = self.inner.sources[*position];

@@ -198,7 +198,7 @@ impl RateLimiter {
         let interval = self.interval.as_nanos() as u64;
         let limit = now + Duration::from_secs(1).as_nanos() as u64;
         let advance = |used: u64| Some(used.max(now) + interval).filter(|next| *next <= limit);
-        let stepped = self.used_until.fetch_update(Relaxed, Relaxed, advance);
+        let stepped = self.used_until.try_update(Relaxed, Relaxed, advance);
         stepped.map(drop).map_err(|used| Duration::from_nanos((used + interval).saturating_sub(limit)))
     }
 }

@@ -3,7 +3,7 @@
 
 use axum::extract::Path;
 use http::HeaderMap;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::model_factors_response::Version as OfVersion;
 use starling_proto::admin::{Model, ModelFactorsRequest, ModelFactorsResponse};
 use tonic::Status;
@@ -32,7 +32,7 @@ fn show(
     versions: &[String],
     answer: Option<&Result<ModelFactorsResponse, Status>>,
     view: &PageContext,
-) -> Markup {
+) -> Html {
     html! {
         div.lead {
             div {
@@ -52,7 +52,7 @@ fn show(
 }
 
 /// Renders a column for each version, and a row for each input, ordered by its importance in the newest version.
-fn table(versions: &[OfVersion]) -> Markup {
+fn table(versions: &[OfVersion]) -> Html {
     let Some(newest) = versions.last() else { return html! {} };
 
     let largest =

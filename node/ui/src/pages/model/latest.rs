@@ -1,7 +1,7 @@
 //! The main figures of a model or a version, as the leader has last measured them. Showing them reads nothing from the
 //! inference log.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{SignalValue, SignalsRequest};
 use starling_resources::signals::Signal;
 use starling_statistics::quality::Metric;
@@ -19,7 +19,7 @@ pub(super) async fn gather(api: &AdminApi, model: &str) -> Result<Vec<SignalValu
 
 /// Leaves out what is unknown. `subject` is a model, or a version such as `churn v2`. Quality is that of `version`,
 /// which is named in the same way.
-pub(super) fn show(signals: &[SignalValue], subject: &str, version: &str) -> Markup {
+pub(super) fn show(signals: &[SignalValue], subject: &str, version: &str) -> Html {
     let find = |name: &str, signal: &str| {
         signals.iter().find(|known| known.name == name && known.signal == signal && known.value.is_some())
     };

@@ -24,7 +24,7 @@ use history::ModelHistory;
 pub(crate) use history::ModelHistoryCache;
 use http::header;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use plots::AlertLimit;
 pub(crate) use quality::{QualityPanel, page as quality_page};
 pub(crate) use route::set as set_route;
@@ -154,7 +154,7 @@ async fn is_recorded(api: &AdminApi, name: &str) -> bool {
     api.get_resource(capture).await.is_ok()
 }
 
-fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
+fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Html {
     let model = &page.model;
     let empty_history = ModelHistory::default();
     let no_series = SeriesResponse::default();
@@ -247,7 +247,7 @@ fn show(page: &Model, span: &TimeRange, view: &PageContext) -> Markup {
 }
 
 /// Links to the pages that read the inference log.
-fn report_links(name: &str, has_factors: bool, view: &PageContext) -> Markup {
+fn report_links(name: &str, has_factors: bool, view: &PageContext) -> Html {
     let link = |page: &str, text: &str| html! { a href=(view.link(&["models", name, page])) { (text) } };
     html! { p.reports {
         @if view.may("Query") {
@@ -260,14 +260,14 @@ fn report_links(name: &str, has_factors: bool, view: &PageContext) -> Markup {
 }
 
 /// Warns that the data of these unreachable nodes is missing.
-fn missing_nodes_warning(nodes: impl Iterator<Item = u64>) -> Markup {
+fn missing_nodes_warning(nodes: impl Iterator<Item = u64>) -> Html {
     let nodes: Vec<String> = nodes.map(|node| node.to_string()).collect();
     html! { @if !nodes.is_empty() {
         p.more.wait { "Incomplete: all requests of unreachable node " (nodes.join(", ")) " are missing, earlier ones too." }
     } }
 }
 
-fn render_finding(finding: &Finding, model: &str, now: Timestamp, view: &PageContext) -> Markup {
+fn render_finding(finding: &Finding, model: &str, now: Timestamp, view: &PageContext) -> Html {
     let tone = if finding.severity == "info" { Tone::Waits } else { Tone::Error };
     let is_alert = finding.about.starts_with("alert ");
     let versions = Vec::from_iter(subject::versions(finding, model));
@@ -285,7 +285,7 @@ fn render_finding(finding: &Finding, model: &str, now: Timestamp, view: &PageCon
     }
 }
 
-fn reasons(errors: &ListErrorsResponse, name: &str, is_recorded: bool, view: &PageContext) -> Markup {
+fn reasons(errors: &ListErrorsResponse, name: &str, is_recorded: bool, view: &PageContext) -> Html {
     let inputs_sql = format!(
         "SELECT time, version, error, inputs FROM \"{name}\" WHERE outcome <> 'OK' ORDER BY time DESC LIMIT 100"
     );

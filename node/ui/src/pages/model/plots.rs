@@ -2,7 +2,7 @@
 //! route.
 
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::route_text::weights;
 use starling_monitoring::alerts::{condition_of, matches_pattern};
 use starling_proto::admin::series_request::About;
@@ -150,7 +150,7 @@ pub(super) fn show(
     model: &Model,
     current_traffic: &[VersionTraffic],
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let visible = visible_versions(series, model);
     let changes = changes(past, model, series);
     let is_active = |label: &str| {
@@ -207,7 +207,7 @@ impl PlottedMetric {
         limits: &[AlertLimit],
         changes: &[(Timestamp, String)],
         view: &PageContext,
-    ) -> Markup {
+    ) -> Html {
         let in_unit = |value: &f64| value.is_finite().then_some(value * self.multiplier);
         let scaled = |line: &PlottedVersion<'_>| -> Vec<Option<f64>> {
             // A version whose requests are not plotted yet has no values, but the time axis needs all steps.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::Calendar;
 use starling_resources::duration;
 use starling_resources::periods::{self, PeriodLength};
@@ -22,7 +22,7 @@ const LENGTH_MAX: Duration = Duration::from_hours(10 * 366 * 24);
 /// URL parameters that are preserved when the user chooses another time range.
 const PRESERVED_PARAMETERS: [&str; 3] = ["against", "metric", "version"];
 
-pub(super) fn lead(model: &str, title: &str, cli_command: Option<&str>, view: &PageContext) -> Markup {
+pub(super) fn lead(model: &str, title: &str, cli_command: Option<&str>, view: &PageContext) -> Html {
     html! {
         div.lead {
             div {
@@ -134,7 +134,7 @@ pub(super) fn flag_value(length: Duration) -> String {
 }
 
 /// Links to common lengths, and a form for any other.
-pub(super) fn range_picker(last: Duration, every: PeriodLength, view: &PageContext) -> Markup {
+pub(super) fn range_picker(last: Duration, every: PeriodLength, view: &PageContext) -> Html {
     let last = flag_value(last);
     // The link of a preset drops `every`, because that period length was chosen for the previous range.
     let address = |preset: &str| {
@@ -173,7 +173,7 @@ pub(super) fn choice<'a>(
     chosen: &str,
     options: impl IntoIterator<Item = (&'a str, &'a str)>,
     view: &PageContext,
-) -> Markup {
+) -> Html {
     html! {
         nav.choice aria-label=(title) {
             span.soft { (title) ":" }
@@ -184,7 +184,7 @@ pub(super) fn choice<'a>(
     }
 }
 
-pub(super) fn notes(notes: &[String]) -> Markup {
+pub(super) fn notes(notes: &[String]) -> Html {
     html! { @for note in notes { p.more.wait.long { "Note: " (note) } } }
 }
 
@@ -198,7 +198,7 @@ pub(super) fn short(number: f64, digits: i32) -> String {
     if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.').to_owned() } else { text }
 }
 
-pub(super) fn how_to_monitor() -> Markup {
+pub(super) fn how_to_monitor() -> Html {
     html! {
         "Push the model with " code { "monitor=True" } " in Python or with " code { "--monitor TABLE" } ", or add "
         code { "capture: {}" } " to its settings."

@@ -1,7 +1,7 @@
 //! The button "Roll back". The server chooses the version, and this file the weights.
 
 use jiff::SignedDuration;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::rollback::LOST;
 use starling_api::route_text;
 use starling_proto::admin::{Finding, Model, Rollback, Version, WeightedVersion};
@@ -61,7 +61,7 @@ pub(super) fn offer(
     past: &ModelHistory,
     findings: &[Finding],
     view: &PageContext,
-) -> Option<Markup> {
+) -> Option<Html> {
     let route = model.route.as_ref().filter(|route| route.owner.is_empty())?;
     let refusal = |text: &str| html! { span.soft.small.long { (message(text)) } };
     let Some(target) = &model.rollback else {

@@ -2,7 +2,7 @@
 
 use axum::extract::{Form, Path, Query};
 use axum::response::{IntoResponse, Response};
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::route_text;
 use starling_proto::admin::{Model, Route, SetRouteRequest, ShadowTraffic, Version, WeightedVersion};
 use starling_resources::percent::Percent;
@@ -36,11 +36,7 @@ pub(super) fn describe_split(weights: &[WeightedVersion]) -> String {
 }
 
 /// Describes which versions serve since when, and which did before.
-pub(super) fn describe_serving_since(
-    model: &Model,
-    past: &ModelHistory,
-    view: &PageContext,
-) -> Option<Markup> {
+pub(super) fn describe_serving_since(model: &Model, past: &ModelHistory, view: &PageContext) -> Option<Html> {
     let newest = past.changes.first()?;
     let weights = labelled(&newest.weights, model)?;
     let before = past.changes.get(1).and_then(|change| labelled(&change.weights, model));
@@ -55,7 +51,7 @@ pub(super) fn describe_serving_since(
 }
 
 /// Confirms the change that led to this page, as far as the route shows it.
-pub(super) fn confirmation(model: &Model, view: &PageContext) -> Option<Markup> {
+pub(super) fn confirmation(model: &Model, view: &PageContext) -> Option<Html> {
     let route = model.route.as_ref()?;
     let log_index_in = |parameter: &str| view.parameter(parameter).parse::<u64>().ok();
     let (index, done) = match log_index_in(ROLLED_BACK) {
@@ -93,7 +89,7 @@ pub(super) fn change_command(model: &str, weights: &[WeightedVersion]) -> String
 
 /// Weights, rules and shadows, and the form for other weights. `mirrored` has the results of the mirrored
 /// requests.
-pub(super) fn show(model: &Model, mirrored: &[ShadowTraffic], view: &PageContext) -> Markup {
+pub(super) fn show(model: &Model, mirrored: &[ShadowTraffic], view: &PageContext) -> Html {
     let nothing = Route::default();
     let route = model.route.as_ref().unwrap_or(&nothing);
 
@@ -138,7 +134,7 @@ pub(super) fn show(model: &Model, mirrored: &[ShadowTraffic], view: &PageContext
 }
 
 /// `typed` has the fields of a form that was refused.
-fn form(model: &Model, route: &Route, typed: &Fields, view: &PageContext) -> Markup {
+fn form(model: &Model, route: &Route, typed: &Fields, view: &PageContext) -> Html {
     let typed = |name: &str| typed.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
     let share = |version: &Version| {
         let version_weights = route.weights.iter().filter(|one| one.version == version.label);
@@ -214,7 +210,7 @@ fn route_request(model: &str, fields: &Fields) -> Result<SetRouteRequest, Status
 }
 
 /// The form as the user sent it, with the reason why it was refused and the route as it is now.
-fn refused(model: &Model, typed: &Fields, reason: &str, view: &PageContext) -> Markup {
+fn refused(model: &Model, typed: &Fields, reason: &str, view: &PageContext) -> Html {
     let route = model.route.clone().unwrap_or_default();
     html! {
         div.lead { div {
@@ -347,7 +343,7 @@ mod tests {
     fn nobody_goes_back_to_a_version_that_is_gone_or_past_a_rollout() {
         let serving = model(vec![weighted("v5", 1_000_000)]);
         let offered = |model: &Model| {
-            rollback::offer(model, &past(), &[], &view(Role::Deployer)).map(Markup::into_string)
+            rollback::offer(model, &past(), &[], &view(Role::Deployer)).map(Html::into_string)
         };
         let message = offered(&Model { rollback: None, ..serving.clone() }).unwrap();
         assert!(
@@ -397,7 +393,7 @@ mod tests {
         let model = model(vec![weighted("v4", 1_000_000)]);
         let message = |query: &str| {
             let view = PageContext::for_test(&format!("/ui/models/eta{query}"), Role::Deployer);
-            confirmation(&model, &view).map(Markup::into_string).unwrap_or_default()
+            confirmation(&model, &view).map(Html::into_string).unwrap_or_default()
         };
         assert!(message("?rolled-back=1842").contains("Rolled back</span> v4 now serves all requests."));
         assert!(message("?rolled-back=1800").contains("updated since your change"));

@@ -1,7 +1,7 @@
 //! `/ui/models/{model}/versions/{label}`: a version's source, engine, signature, placement and errors.
 
 use axum::extract::Path;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{self, ListErrorsRequest, Tensor};
 use tonic::Status;
 
@@ -76,7 +76,7 @@ fn facts(
     version: &admin::Version,
     pushed: Option<&PushEvent>,
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let weights = model.route.iter().flat_map(|route| &route.weights);
     let share = weights
         .filter(|weighted| weighted.version == version.label)
@@ -90,7 +90,7 @@ fn facts(
         (engine, _) => engine,
     };
 
-    let row = |title: &str, value: Markup| html! { tr { th scope="row" { (title) } td.long { (value) } } };
+    let row = |title: &str, value: Html| html! { tr { th scope="row" { (title) } td.long { (value) } } };
     html! {
         table { tbody {
             (row("Traffic", html! { (weight(share)) }))
@@ -112,7 +112,7 @@ fn facts(
     }
 }
 
-fn tensors(title: &str, tensors: &[Tensor]) -> Markup {
+fn tensors(title: &str, tensors: &[Tensor]) -> Html {
     let axis = |length: &i64| if *length < 0 { "any".to_owned() } else { length.to_string() };
     html! {
         table {
@@ -130,7 +130,7 @@ fn tensors(title: &str, tensors: &[Tensor]) -> Markup {
     }
 }
 
-fn nodes(version: &admin::Version, view: &PageContext) -> Markup {
+fn nodes(version: &admin::Version, view: &PageContext) -> Html {
     let link = |node: u64| html! { th scope="row" { a href=(view.link(&["nodes", &node.to_string()])) { "Node " (node) } } };
     html! {
         @if version.idle {

@@ -1,6 +1,6 @@
 //! The versions of a model: who pushed them, where they are loaded, and their request metrics.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{self, SeriesResponse, VersionAbsence};
 use starling_resources::signals::Signal;
 use starling_resources::units::format_bytes;
@@ -120,7 +120,7 @@ const COLUMNS: [ColumnDef<VersionRow>; 9] = [
 ];
 
 impl VersionRow {
-    fn loaded_on(&self) -> Markup {
+    fn loaded_on(&self) -> Html {
         match self.phase.as_str() {
             "retired" => return html! { span.soft { "retired" } },
             "failed" => {
@@ -211,7 +211,7 @@ fn error_ratio(series: &SeriesResponse, version: &str) -> Option<f64> {
     (requests > 0.0).then_some(errors / requests)
 }
 
-pub(super) fn show(versions: &[VersionRow], view: &PageContext) -> Markup {
+pub(super) fn show(versions: &[VersionRow], view: &PageContext) -> Html {
     TABLE.list(versions, view)
 }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 use super::answer::{QueryResult, moment};
@@ -100,8 +100,8 @@ fn cell_text(cell: &Value) -> String {
 }
 
 /// Plots a result that is a time series. Renders nothing for other results.
-pub(super) fn show(answer: &QueryResult, view: &PageContext) -> Markup {
-    let Some((steps, plots)) = extract_plots(answer) else { return Markup::default() };
+pub(super) fn show(answer: &QueryResult, view: &PageContext) -> Html {
+    let Some((steps, plots)) = extract_plots(answer) else { return Html::default() };
     let rest = html! { a href="#rows" { "The table has the others." } };
     html! {
         @for plotted in plots.iter().take(PLOTS_MAX) {
@@ -112,7 +112,7 @@ pub(super) fn show(answer: &QueryResult, view: &PageContext) -> Markup {
     }
 }
 
-fn plot(steps: Steps, ColumnPlot { title, lines }: &ColumnPlot, view: &PageContext) -> Markup {
+fn plot(steps: Steps, ColumnPlot { title, lines }: &ColumnPlot, view: &PageContext) -> Html {
     let lines = &lines[..lines.len().min(LINES_MAX)];
     let drawn = lines.iter().enumerate().map(|(index, (name, values))| PlotLine {
         name,

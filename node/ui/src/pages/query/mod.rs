@@ -15,7 +15,7 @@ use bytes::Bytes;
 use futures::future::ready;
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, StatusCode, Uri, header};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use starling_domain::decision::Decision;
 use starling_proto::admin::query_response::{Column, Part};
@@ -75,7 +75,7 @@ async fn run(api: &AdminApi, sql: &str) -> Result<QueryResult, Status> {
     answer::read(api.query(api_request).await?).await
 }
 
-fn show(page: &QueryPage, view: &PageContext) -> Markup {
+fn show(page: &QueryPage, view: &PageContext) -> Html {
     let sql = Some(view.parameter("sql")).filter(|sql| !sql.is_empty()).unwrap_or(tables::FIRST);
     html! {
         div.lead { div {
@@ -113,7 +113,7 @@ fn show(page: &QueryPage, view: &PageContext) -> Markup {
     }
 }
 
-fn render_result(answer: &QueryResult, took: Duration, view: &PageContext) -> Markup {
+fn render_result(answer: &QueryResult, took: Duration, view: &PageContext) -> Html {
     let sql = view.parameter("sql");
     let visible = answer.rows.len().min(ROWS_MAX);
     html! {
@@ -160,7 +160,7 @@ fn class(column: &Column) -> &'static str {
     if ["integer", "number"].contains(&column.datatype.as_str()) { "num" } else { "" }
 }
 
-fn cell(column: &Column, value: &Value, view: &PageContext) -> Markup {
+fn cell(column: &Column, value: &Value, view: &PageContext) -> Html {
     if column.datatype == "timestamp"
         && let Some(at) = answer::moment(value)
     {

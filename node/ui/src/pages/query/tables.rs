@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_monitoring::inference_log::names::BUILT_IN_TABLES;
 use starling_proto::admin::{ListRequest, Model, RequestSchemaRequest, Tensor};
 use starling_serving::request_schema::RequestSchema;
@@ -203,7 +203,7 @@ fn quoted(name: &str) -> String {
     if is_plain { name.to_owned() } else { sql_identifier(name) }
 }
 
-pub(super) fn show(tables: &Result<QueryTables, Status>, view: &PageContext) -> Markup {
+pub(super) fn show(tables: &Result<QueryTables, Status>, view: &PageContext) -> Html {
     html! {
         section {
             header { h2 { "Tables" } }
@@ -218,7 +218,7 @@ pub(super) fn show(tables: &Result<QueryTables, Status>, view: &PageContext) -> 
     }
 }
 
-fn list(QueryTables { visible, others }: &QueryTables) -> Markup {
+fn list(QueryTables { visible, others }: &QueryTables) -> Html {
     html! {
         @if visible.is_empty() {
             (empty_state("Inference logging is off. Push a model with “monitor=True” in Python or with “--monitor”, or add “capture: {}” to its settings.", "starling model push churn model.pkl --monitor training.csv"))

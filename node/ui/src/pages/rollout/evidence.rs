@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 use jiff::{SignedDuration, Timestamp};
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::rollout_text::{event, is_rate, number};
 use starling_proto::admin::rollout_gate::Test;
 use starling_proto::admin::{
@@ -26,7 +26,7 @@ pub(super) fn show(
     gates: &Result<GateHistoryResponse, Status>,
     events: &[RolloutHappening],
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let (series, problem) = match gates {
         Ok(gates) => (gates.gates.as_slice(), gates.problem.as_str()),
         Err(status) => (&[][..], status.message()),
@@ -88,7 +88,7 @@ fn gate(
     stable: &str,
     events: &[RolloutHappening],
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let unit = GateUnit::new(report);
     let title = title(report, stable);
 
@@ -201,7 +201,7 @@ pub(super) fn plot(
     points: &[GatePoint],
     events: &[RolloutHappening],
     view: &PageContext,
-) -> Option<Markup> {
+) -> Option<Html> {
     let first = points.first()?;
     let last = points.last()?;
     let from = moment(first.unix_us)?;

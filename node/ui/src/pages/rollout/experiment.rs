@@ -1,6 +1,6 @@
 //! Shows the result of an A/B test: the winner, and each arm's difference from the control over time.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_domain::rollouts::MANUAL_PROMOTION_REASON;
 use starling_proto::admin::rollout_reward::Kind;
 use starling_proto::admin::rollout_spec::Strategy;
@@ -19,9 +19,9 @@ pub(super) fn show(
     differences: &[GateSeries],
     happened: &[RolloutHappening],
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let Some(Strategy::AbTest(test)) = rollout.spec.as_ref().and_then(|spec| spec.strategy.as_ref()) else {
-        return Markup::default();
+        return Html::default();
     };
 
     let control = stable(rollout);
@@ -65,7 +65,7 @@ pub(super) fn show(
 }
 
 /// States the result of the analysis, and then the decision of a user who has ended the test.
-fn verdict(rollout: &Rollout, happened: &[RolloutHappening]) -> Markup {
+fn verdict(rollout: &Rollout, happened: &[RolloutHappening]) -> Html {
     let promotion = happened.iter().find(|event| event.why == MANUAL_PROMOTION_REASON);
     let promotion = promotion.and_then(|event| Some((&event.principal, &event.weights.first()?.version)));
     let winner = rollout.versions.iter().find(|arm| arm.winner).map(|arm| &arm.version);
@@ -94,7 +94,7 @@ pub(super) fn lift(lift: f64) -> String {
     format!("{:+.1}%", lift * 100.0)
 }
 
-fn result(arm: &RolloutVersion, test: &AbTestStrategy, unit: GateUnit) -> Markup {
+fn result(arm: &RolloutVersion, test: &AbTestStrategy, unit: GateUnit) -> Html {
     let Some(difference) = arm.difference else {
         return html! { span.soft { "There are not enough rewards for a comparison yet." } };
     };

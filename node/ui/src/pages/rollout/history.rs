@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::TryStreamExt;
 use itertools::Itertools;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::rollout_text::{event, measure};
 use starling_proto::admin::{Rollout, RolloutHappening, RolloutHistoryRequest, WeightedVersion};
 use tonic::Status;
@@ -49,7 +49,7 @@ pub(super) fn show(
     name: &str,
     history: &Result<Arc<Vec<RolloutHappening>>, Status>,
     view: &PageContext,
-) -> Markup {
+) -> Html {
     html! {
         section {
             (heading("History", &format!("starling rollout history {name}")))
@@ -66,7 +66,7 @@ pub(super) fn show(
     }
 }
 
-fn item(happening: &RolloutHappening, view: &PageContext) -> Markup {
+fn item(happening: &RolloutHappening, view: &PageContext) -> Html {
     let numbers: Vec<String> = happening.evidence.iter().map(measure).collect();
     html! {
         li id=(format!("e-{}", happening.log_index)) {

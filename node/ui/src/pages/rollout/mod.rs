@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use axum::extract::Path;
 pub(crate) use history::RolloutHistoryCache;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::rollout_spec::Strategy;
 use starling_proto::admin::{
     Finding, GateHistoryRequest, GateHistoryResponse, GetRolloutRequest, ListRequest, Model, Rollout,
@@ -136,7 +136,7 @@ fn plan(spec: &RolloutSpec, model: Option<&Model>) -> (&'static str, String) {
     }
 }
 
-fn show(known: &RolloutData, view: &PageContext) -> Markup {
+fn show(known: &RolloutData, view: &PageContext) -> Html {
     let RolloutData { rollout, gates, history, model, .. } = known;
     let happened = history.as_deref().map_or(&[][..], Vec::as_slice);
     let differences = gates.as_ref().map_or(&[][..], |gates| gates.differences.as_slice());
@@ -154,7 +154,7 @@ fn show(known: &RolloutData, view: &PageContext) -> Markup {
     }
 }
 
-fn lead(RolloutData { rollout, findings, model, .. }: &RolloutData, view: &PageContext) -> Markup {
+fn lead(RolloutData { rollout, findings, model, .. }: &RolloutData, view: &PageContext) -> Html {
     let spec = rollout.spec.clone().unwrap_or_default();
     let (kind, versions) = plan(&spec, model.as_ref());
     let mut row = rollouts::RolloutRow::from(rollout.clone());
@@ -183,7 +183,7 @@ fn lead(RolloutData { rollout, findings, model, .. }: &RolloutData, view: &PageC
 }
 
 /// Shows the next step and the condition that it waits for. A rollout that is not running has none.
-fn next(rollout: &Rollout) -> Markup {
+fn next(rollout: &Rollout) -> Html {
     let next = if rollout.phase() == RolloutPhase::Running { rollout.next.as_ref() } else { None };
     html! {
         @if let Some(next) = next {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_domain::rollouts::MANUAL_PROMOTION_REASON;
 use starling_proto::admin::{Rollout, RolloutEnding, RolloutHappening, RolloutStage, StageKind};
 use starling_resources::duration;
@@ -16,7 +16,7 @@ use crate::view::PageContext;
 const DISPLAYED_MAX: usize = 6;
 
 /// Renders nothing for a rollout with a single stage, because there is no progress between stages to show.
-pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &PageContext) -> Markup {
+pub(super) fn show(rollout: &Rollout, happened: &[RolloutHappening], view: &PageContext) -> Html {
     let count = rollout.stages.len();
     let present = rollout.stage as usize;
     let visible = window(count, present);

@@ -3,7 +3,7 @@
 
 use axum::extract::{Form, Path};
 use axum::response::Response;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Deserialize;
 use starling_api::rollback::LOST;
 use starling_proto::admin::rollout_spec::Strategy;
@@ -36,7 +36,7 @@ struct Offer {
 }
 
 impl Offer {
-    fn show(&self, rollout: &Rollout, view: &PageContext) -> Markup {
+    fn show(&self, rollout: &Rollout, view: &PageContext) -> Html {
         let name = &rollout.name;
         let verb = self.verb;
         let action = PageAction {
@@ -59,7 +59,7 @@ pub(super) fn actions(
     model: Option<&Model>,
     findings: &[Finding],
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let offers = offers(rollout, model.and_then(|model| model.rollback.as_ref()));
     let model = rollout.spec.as_ref().map_or("", |spec| spec.model.as_str());
     let with_warning = |offer: Offer| {
@@ -172,7 +172,7 @@ fn promotion(rollout: &Rollout) -> Option<Offer> {
 }
 
 /// Offers to end an experiment with this arm as its winner.
-pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &PageContext) -> Option<Markup> {
+pub(super) fn winner(rollout: &Rollout, arm: &RolloutVersion, view: &PageContext) -> Option<Html> {
     let strategy = rollout.spec.as_ref()?.strategy.as_ref()?;
     let is_open = matches!(strategy, Strategy::AbTest(_) | Strategy::Bandit(_))
         && rollout.phase() != RolloutPhase::Finished;

@@ -1,6 +1,6 @@
 //! The metrics table for the versions or arms of a rollout.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::rollout_text::number;
 use starling_proto::admin::{Model, Rollout, RolloutVersion};
 
@@ -19,7 +19,7 @@ struct Row<'a> {
 }
 
 impl Row<'_> {
-    fn counted(&self, number: impl FnOnce(&RolloutVersion) -> Option<String>) -> Option<Markup> {
+    fn counted(&self, number: impl FnOnce(&RolloutVersion) -> Option<String>) -> Option<Html> {
         if !self.is_counted {
             return None;
         }
@@ -31,12 +31,12 @@ impl Row<'_> {
 fn column<'a>(
     title: &'static str,
     class: &'static str,
-    cell: fn(&Row<'a>, &PageContext) -> Option<Markup>,
+    cell: fn(&Row<'a>, &PageContext) -> Option<Html>,
 ) -> ColumnDef<Row<'a>> {
     ColumnDef { title, class, key: |_| SortKey::Nothing, cell }
 }
 
-pub(super) fn show(rollout: &Rollout, model: Option<&Model>, view: &PageContext) -> Markup {
+pub(super) fn show(rollout: &Rollout, model: Option<&Model>, view: &PageContext) -> Html {
     let is_counted = !rollout.versions.is_empty();
     let mut versions = rollout.versions.clone();
     if !is_counted {
@@ -107,7 +107,7 @@ pub(super) fn show(rollout: &Rollout, model: Option<&Model>, view: &PageContext)
     }
 }
 
-fn name(Row { version, name, .. }: &Row<'_>) -> Markup {
+fn name(Row { version, name, .. }: &Row<'_>) -> Html {
     html! {
         @if *name == version.version { (name) } @else { span.long { (name) } }
         @if !version.arm.is_empty() && version.arm != version.version { " " span.soft { (version.arm) } }

@@ -45,7 +45,7 @@ pub(super) async fn score_lines(mut scorer: StreamScorer, max_errors: u64) -> Re
             let mut outcome = Ok(());
             for ((number, _), prediction) in numbered.iter().zip(predictions) {
                 match prediction {
-                    OutgoingMessage::Message(value, _) => text.extend(value.into_iter().chain([b'\n'])),
+                    OutgoingMessage::Message(value, _) => text.extend(value.into_iter().chain(*b"\n")),
                     OutgoingMessage::Refused(reason) if refused == max_errors => {
                         outcome = Err(too_many_bad_rows(&format!("line {number}: {reason}."), refused + 1));
                         break;

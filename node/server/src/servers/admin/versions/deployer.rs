@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use digest_io::IoWrapper;
 use futures::future::{BoxFuture, FutureExt};
 use sha2::{Digest, Sha256};
 use starling_api::model_sources;
@@ -324,9 +325,9 @@ fn pack(fetched: &Path, scratch: &Path, options: Option<&LiveOptions>) -> Result
     // A single model file needs no archive around it.
     let contents = contents.filter(|contents| contents.single_file() != Some(path.as_path()));
     let package = Package { path, contents, kind, sha256: String::new(), has_additions };
-    let mut hasher = Sha256::new();
+    let mut hasher = IoWrapper(Sha256::new());
     write(&package, &mut hasher).map_err(StepError::permanent)?;
-    Ok(Package { sha256: hex::encode(hasher.finalize()), ..package })
+    Ok(Package { sha256: hex::encode(hasher.0.finalize()), ..package })
 }
 
 fn step_error(status: Status) -> StepError {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::extract::Path;
 use http::HeaderMap;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_monitoring::inference_log::drift::drift_reference::DriftReference;
 use starling_proto::admin::{ColumnDrift, DriftRequest, DriftResponse, DriftShare, Model, Resource};
 use starling_resources::Kind;
@@ -124,7 +124,7 @@ fn show(
     is_recorded: bool,
     found: &CallProgress<DriftResponse>,
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let DriftSelection { model, version, uses_reference, .. } = *selection;
     let baselines = [(REFERENCE, "training data"), (EARLIER, "the period before")];
     let mut versions: Vec<&str> = selection.references.iter().map(|(label, _)| *label).collect();
@@ -163,7 +163,7 @@ fn show(
     }
 }
 
-fn distributions(found: &DriftResponse, selection: &DriftSelection<'_>, view: &PageContext) -> Markup {
+fn distributions(found: &DriftResponse, selection: &DriftSelection<'_>, view: &PageContext) -> Html {
     let drifted = found.columns.iter().filter(|column| column.drifted).count();
     let baseline = if found.version.is_empty() { "before" } else { "training" };
 
@@ -224,7 +224,7 @@ fn distributions(found: &DriftResponse, selection: &DriftSelection<'_>, view: &P
     }
 }
 
-fn distribution(column: &ColumnDrift, baseline: &str, since: Option<Markup>) -> Markup {
+fn distribution(column: &ColumnDrift, baseline: &str, since: Option<Html>) -> Html {
     html! {
         figure.plot {
             figcaption {
@@ -245,7 +245,7 @@ fn distribution(column: &ColumnDrift, baseline: &str, since: Option<Markup>) -> 
     }
 }
 
-fn categories(shares: &[DriftShare], baseline: &str) -> Markup {
+fn categories(shares: &[DriftShare], baseline: &str) -> Html {
     html! {
         table.shares {
             thead { tr { th scope="col" { "value" } th.num scope="col" { (baseline) } th.num scope="col" { "current" } } }
@@ -268,7 +268,7 @@ fn categories(shares: &[DriftShare], baseline: &str) -> Markup {
     }
 }
 
-fn histogram(column: &ColumnDrift, baseline: &str) -> Markup {
+fn histogram(column: &ColumnDrift, baseline: &str) -> Html {
     let ColumnDrift { name, low, high, bins, .. } = column;
     let largest = bins.iter().flat_map(|bin| [bin.baseline, bin.current]).fold(f64::MIN_POSITIVE, f64::max);
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{DriftPeriod, DriftRequest, DriftResponse};
 use starling_resources::periods::PeriodLength;
 use tonic::Status;
@@ -66,7 +66,7 @@ fn zoomed(request: &DriftRequest, periods: &[DriftPeriod]) -> Option<DriftReques
 
 /// The start of the last unbroken run of periods in which a column has drifted; nothing if the run has ended. Periods
 /// with too few rows do not break it.
-pub(super) fn drifted_since(periods: &[DriftPeriod], name: &str, view: &PageContext) -> Option<Markup> {
+pub(super) fn drifted_since(periods: &[DriftPeriod], name: &str, view: &PageContext) -> Option<Html> {
     let verdict = |period: &DriftPeriod| {
         Some((period.from_unix_us, period.columns.iter().find(|column| column.name == name)?.drifted))
     };
@@ -76,7 +76,7 @@ pub(super) fn drifted_since(periods: &[DriftPeriod], name: &str, view: &PageCont
     Some(html! { "Drifted since " (view.time(since)) @if first == 0 { " or earlier" } })
 }
 
-pub(super) fn show(periods: &[DriftPeriod], selection: &DriftSelection<'_>, view: &PageContext) -> Markup {
+pub(super) fn show(periods: &[DriftPeriod], selection: &DriftSelection<'_>, view: &PageContext) -> Html {
     let compared = count_compared(periods);
     let (Some(first), Some(last), 2..) = (periods.first(), periods.last(), compared) else {
         return html! { p.more.soft { "A plot over time needs two periods with at least " (PERIOD_ROWS_MIN) " rows each." } };
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn drift_dates_from_the_start_of_its_last_unbroken_run() {
         let view = PageContext::for_test("/ui/models/eta/drift", Role::Deployer);
-        let since = |verdicts: &str| drifted_since(&periods(verdicts), "age", &view).map(Markup::into_string);
+        let since = |verdicts: &str| drifted_since(&periods(verdicts), "age", &view).map(Html::into_string);
         assert!(since("sdsd-d-").unwrap().ends_with(">03:00</time>"));
         assert!(since("-dd").unwrap().ends_with(">01:00</time> or earlier"));
         assert_eq!([since("dds"), since("--")], [None, None]);

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{CalibrationBin, ClassQuality, ConfusionCell, QualityGroup};
 
 use super::super::report;
@@ -16,7 +16,7 @@ const CLASSES_MAX: usize = 12;
 /// CSS classes that shade a cell of the confusion matrix by its share of the row, from 0 to 100%.
 const SHADES: [&str; 5] = ["shade0", "shade1", "shade2", "shade3", "shade4"];
 
-pub(super) fn show(versions: &[QualityGroup], view: &PageContext) -> Markup {
+pub(super) fn show(versions: &[QualityGroup], view: &PageContext) -> Html {
     let has_plots = |group: &&QualityGroup| {
         !group.confusion.is_empty() || !group.classes.is_empty() || !group.calibration.is_empty()
     };
@@ -41,7 +41,7 @@ pub(super) fn show(versions: &[QualityGroup], view: &PageContext) -> Markup {
     }
 }
 
-fn by_class(classes: &[ClassQuality]) -> Markup {
+fn by_class(classes: &[ClassQuality]) -> Html {
     let names = ["precision", "recall", "f1", "auc", "averagePrecision"];
     html! {
         div.scroll.after tabindex="0" role="region" aria-label="Metrics by class" {
@@ -68,7 +68,7 @@ fn by_class(classes: &[ClassQuality]) -> Markup {
     }
 }
 
-fn confusion(cells: &[ConfusionCell]) -> Markup {
+fn confusion(cells: &[ConfusionCell]) -> Html {
     // The number of rows by actual class. A class that was only predicted is included with 0.
     let mut actual = BTreeMap::<&str, u64>::new();
     let mut rows = BTreeMap::new();
@@ -116,7 +116,7 @@ fn confusion(cells: &[ConfusionCell]) -> Markup {
     }
 }
 
-fn calibration(bins: &[CalibrationBin]) -> Markup {
+fn calibration(bins: &[CalibrationBin]) -> Html {
     let bins: Vec<&CalibrationBin> = bins.iter().filter(|bin| bin.rows > 0).collect();
     // SVG coordinates in percent, where y grows downward.
     let point = |bin: &CalibrationBin| {

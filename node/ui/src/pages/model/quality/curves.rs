@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{ClassQuality, CurvePoint};
 
 use crate::parts::excerpt_note;
@@ -29,7 +29,7 @@ const PRECISION_RECALL: CurveKind = CurveKind {
     point: |point| (point.recall, point.precision),
 };
 
-pub(super) fn show(classes: &[ClassQuality]) -> Markup {
+pub(super) fn show(classes: &[ClassQuality]) -> Html {
     let mut drawn: Vec<&ClassQuality> = classes.iter().filter(|class| !class.curve.is_empty()).collect();
     let total = drawn.len();
     if total > COLOURS.len() {
@@ -40,7 +40,7 @@ pub(super) fn show(classes: &[ClassQuality]) -> Markup {
 }
 
 impl CurveKind {
-    fn show(&self, classes: &[&ClassQuality], total: usize) -> Markup {
+    fn show(&self, classes: &[&ClassQuality], total: usize) -> Html {
         let is_roc = self.area == ROC.area;
         let path = |class: &ClassQuality| {
             // Before the first point nothing is predicted to be of the class.

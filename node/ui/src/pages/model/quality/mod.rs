@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::extract::Path;
 use http::HeaderMap;
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_monitoring::quality::Quality;
 use starling_monitoring::quality::response::label_summary;
 use starling_proto::admin::{
@@ -162,7 +162,7 @@ pub(super) fn number(metric: &str, value: f64) -> String {
 }
 
 /// The content of a table cell with a value and its interval.
-fn cell(group: &QualityGroup, metric: &str) -> Markup {
+fn cell(group: &QualityGroup, metric: &str) -> Html {
     html! {
         @match estimate(group, metric) {
             Some(Estimate { value, low, high }) => {
@@ -179,7 +179,7 @@ fn show(
     range: &Result<Range, String>,
     found: &CallProgress<QualityPanel>,
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let displayed_range = range.clone().unwrap_or_else(|_| Range::usual(LAST_DEFAULT, view));
     let periods = report::period_flags(displayed_range.until, displayed_range.every, &displayed_range.zone);
     let cli_command =
@@ -208,7 +208,7 @@ fn show(
     }
 }
 
-fn setup_instructions(model: &str, view: &PageContext) -> Markup {
+fn setup_instructions(model: &str, view: &PageContext) -> Html {
     html! {
         (report::lead(model, "Model quality", None, view))
         p { "Quality is not measured for this model yet. " (report::how_to_monitor()) " Then send labels as feedback." }
@@ -222,7 +222,7 @@ fn setup_instructions(model: &str, view: &PageContext) -> Markup {
     }
 }
 
-fn results(found: &QualityPanel, every: PeriodLength, view: &PageContext) -> Markup {
+fn results(found: &QualityPanel, every: PeriodLength, view: &PageContext) -> Html {
     let measured = &found.measured;
     let range = Period { from_us: measured.from_unix_us, until_us: measured.until_unix_us };
     let periods = every.divide(range, &view.zone, POINTS_MAX).unwrap_or_default();
@@ -281,7 +281,7 @@ fn results(found: &QualityPanel, every: PeriodLength, view: &PageContext) -> Mar
 }
 
 /// The chosen `metric` of each version.
-fn summary(versions: &[QualityGroup], metric: &str, metrics: &[&str], view: &PageContext) -> Markup {
+fn summary(versions: &[QualityGroup], metric: &str, metrics: &[&str], view: &PageContext) -> Html {
     html! { section #summary {
         header {
             h2.long { (title(metric)) }
@@ -302,7 +302,7 @@ fn summary(versions: &[QualityGroup], metric: &str, metrics: &[&str], view: &Pag
 }
 
 /// Says once for each reason which metrics it leaves unknown.
-fn unknown_metrics(versions: &[QualityGroup]) -> Markup {
+fn unknown_metrics(versions: &[QualityGroup]) -> Html {
     let mut by_reason: BTreeMap<&str, (BTreeSet<&str>, BTreeSet<&str>)> = BTreeMap::new();
     for group in versions {
         for metric in group.metrics.iter().filter(|metric| !metric.unknown.is_empty()) {
@@ -318,7 +318,7 @@ fn unknown_metrics(versions: &[QualityGroup]) -> Markup {
     } }
 }
 
-fn by_version(versions: &[QualityGroup], metrics: &[&str]) -> Markup {
+fn by_version(versions: &[QualityGroup], metrics: &[&str]) -> Html {
     let covered = versions.iter().flat_map(|group| &group.coverage_by_class);
     let classes: BTreeSet<&str> = covered.map(|covered| covered.predicted.as_str()).collect();
 

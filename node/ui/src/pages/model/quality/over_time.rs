@@ -1,7 +1,7 @@
 //! Plots a quality metric and the label coverage over time, with a line for each version.
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{QualityGroup, QualityResponse};
 
 use super::super::report::TimeAxis;
@@ -12,7 +12,7 @@ use crate::view::PageContext;
 /// Maximum number of changes of the traffic split that are marked.
 const CHANGES_MAX: usize = 20;
 
-pub(super) fn show(found: &QualityPanel, metric: &str, axis: &TimeAxis, view: &PageContext) -> Markup {
+pub(super) fn show(found: &QualityPanel, metric: &str, axis: &TimeAxis, view: &PageContext) -> Html {
     let measured = &found.measured;
     let last_served = |version: &QualityGroup| {
         let periods =
@@ -56,7 +56,7 @@ fn plot(
     axis: &TimeAxis,
     changes: &[(Timestamp, &str)],
     view: &PageContext,
-) -> Markup {
+) -> Html {
     let (unit, scale) = if metric == COVERAGE { ("%", 100.0) } else { ("", 1.0) };
     let series = |version: &&QualityGroup| {
         let mut values = vec![None; axis.periods.len()];

@@ -1,7 +1,7 @@
 //! Lists the segments that have got worse, and then those that are worst compared with all rows of their version.
 
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_proto::admin::{QualityGroup, QualityResponse};
 use starling_resources::metric_names::find_metric;
 use starling_statistics::quality::{Ideal, Metric};
@@ -70,7 +70,7 @@ fn rank<'a>(measured: &'a QualityResponse, metric: &'a str, axis: &TimeAxis) -> 
 }
 
 /// Plots the worst segments that have an estimate in several periods.
-fn histories(ranked: &[Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageContext) -> Markup {
+fn histories(ranked: &[Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageContext) -> Html {
     let plot = |Ranked { segment, history, declined_at, .. }: &Ranked<'_>| {
         let values: Vec<Option<f64>> =
             history.iter().map(|period| period.map(|(estimate, _)| estimate.value)).collect();
@@ -102,7 +102,7 @@ fn histories(ranked: &[Ranked<'_>], metric: &str, axis: &TimeAxis, view: &PageCo
     }
 }
 
-fn segment_cell(ranked: &Ranked<'_>, view: &PageContext) -> Markup {
+fn segment_cell(ranked: &Ranked<'_>, view: &PageContext) -> Html {
     let Ranked { segment, metric, is_clearly_worse, decline, declined_at, .. } = ranked;
     html! {
         span.long { (segment.segment) " = " (segment.segment_value) }
@@ -120,12 +120,12 @@ fn segment_cell(ranked: &Ranked<'_>, view: &PageContext) -> Markup {
 fn column<'a>(
     title: &'static str,
     class: &'static str,
-    cell: fn(&Ranked<'a>, &PageContext) -> Option<Markup>,
+    cell: fn(&Ranked<'a>, &PageContext) -> Option<Html>,
 ) -> ColumnDef<Ranked<'a>> {
     ColumnDef { title, class, key: |_| SortKey::Nothing, cell }
 }
 
-pub(super) fn show(measured: &QualityResponse, metric: &str, axis: &TimeAxis, view: &PageContext) -> Markup {
+pub(super) fn show(measured: &QualityResponse, metric: &str, axis: &TimeAxis, view: &PageContext) -> Html {
     let ranked = rank(measured, metric, axis);
     let unknown = measured.segments.len() - ranked.len();
     let columns = [

@@ -1,6 +1,6 @@
 //! The form of "Try it", with a field for each input of a model.
 
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use starling_proto::admin::{Model, Tensor};
 use starling_resources::tokens::Role;
@@ -84,7 +84,7 @@ pub(crate) fn describe_type(tensor: &Tensor) -> &'static str {
     }
 }
 
-pub(in crate::pages::model) fn form(model: &Model, trial: &Trial, view: &PageContext) -> Markup {
+pub(in crate::pages::model) fn form(model: &Model, trial: &Trial, view: &PageContext) -> Html {
     let name = &model.name;
     if model.versions.is_empty() {
         return html! { p.soft { "This model has no versions." } };
@@ -123,7 +123,7 @@ pub(in crate::pages::model) fn form(model: &Model, trial: &Trial, view: &PageCon
     }
 }
 
-fn field(input: &FormInput) -> Markup {
+fn field(input: &FormInput) -> Html {
     let FormInput { tensor, kind, .. } = input;
     let name = format!("{INPUT}{}", tensor.name);
     let text = input.typed.clone().unwrap_or_else(|| input.example_text());

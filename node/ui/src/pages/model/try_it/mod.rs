@@ -11,7 +11,7 @@ use std::time::Instant;
 use axum::extract::{Path, State};
 use bytes::Bytes;
 use http::{Extensions, HeaderMap};
-use maud::{Markup, html};
+use maud::{Html, html};
 use starling_api::example_request::{Snippets, row_json};
 use starling_api::json_rows::{self, Dialect};
 use starling_proto::admin::{Model, RequestSchemaRequest, Version};
@@ -55,7 +55,7 @@ fn selected_versions(model: &Model, chosen: &str) -> Vec<String> {
 }
 
 /// The page with the predictions next to the form, and the code below them.
-fn show(model: &Model, trial: &Trial, results: &Markup, view: &PageContext) -> Page {
+fn show(model: &Model, trial: &Trial, results: &Html, view: &PageContext) -> Page {
     let content = html! {
         div.lead { div {
             p.way {
@@ -72,7 +72,7 @@ fn show(model: &Model, trial: &Trial, results: &Markup, view: &PageContext) -> P
 pub(crate) async fn page(page_request: PageRequest, Path(name): Path<String>) -> Page {
     let PageRequest { api, view } = &page_request;
     let model = find(api, &name).await?;
-    show(&model, &sample::gather(api, &model, view).await, &Markup::default(), view)
+    show(&model, &sample::gather(api, &model, view).await, &Html::default(), view)
 }
 
 pub(crate) async fn submit(

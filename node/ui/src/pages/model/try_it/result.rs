@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use itertools::Itertools;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 use starling_api::example_request::Snippets;
 use starling_engine::tensor::respond::{CLASSES_PARAMETER, class_names, marked_contents};
@@ -33,7 +33,7 @@ pub(super) struct TrialResponse {
 }
 
 /// `body` is the JSON that was sent.
-pub(super) fn show(model: &Model, responses: &[TrialResponse], body: &str, view: &PageContext) -> Markup {
+pub(super) fn show(model: &Model, responses: &[TrialResponse], body: &str, view: &PageContext) -> Html {
     let outputs = responses.iter().flat_map(|response| &response.result).flat_map(|it| &it.outputs);
     let names = outputs.map(|output| output.name.as_str()).unique().collect_vec();
 
@@ -60,7 +60,7 @@ pub(super) fn show(model: &Model, responses: &[TrialResponse], body: &str, view:
     }
 }
 
-fn row(model: &Model, response: &TrialResponse, names: &[&str], view: &PageContext) -> Markup {
+fn row(model: &Model, response: &TrialResponse, names: &[&str], view: &PageContext) -> Html {
     let parameter = |name: &str| response.result.as_ref().ok()?.parameters.get(name)?.as_text();
     let version = parameter("starling_version").unwrap_or(&response.version);
     html! {
@@ -83,13 +83,13 @@ fn row(model: &Model, response: &TrialResponse, names: &[&str], view: &PageConte
 }
 
 /// The versions to which the traffic split may have sent a request. An error does not name its version.
-fn routed_versions(model: &Model) -> Markup {
+fn routed_versions(model: &Model) -> Html {
     let weights = model.route.iter().flat_map(|route| &route.weights).filter(|it| it.weight_ppm > 0);
     parts::name(&Vec::from_iter(weights.map(|it| it.version.as_str())).join(" or "))
 }
 
 /// Shows each value of a class in a line of its own. Other outputs have a line for each row.
-fn output(model: &Model, version: &str, prediction: &ModelInferResponse, name: &str) -> Markup {
+fn output(model: &Model, version: &str, prediction: &ModelInferResponse, name: &str) -> Html {
     let mut outputs = prediction.outputs.iter().zip(&prediction.raw_output_contents);
     let Some((output, raw)) = outputs.find(|(output, _)| output.name == name) else { return html! { "–" } };
     let raw = marked_contents(output, raw).unwrap_or_else(|| raw.clone());
@@ -141,7 +141,7 @@ fn format_value(value: &Value) -> String {
 }
 
 /// A shell command and Python code that send a request.
-pub(crate) fn code(snippets: &Snippets, model: &str, view: &PageContext) -> Markup {
+pub(crate) fn code(snippets: &Snippets, model: &str, view: &PageContext) -> Html {
     let origin = &view.origin;
     html! {
         @if !snippets.commands.is_empty() {
@@ -155,7 +155,7 @@ pub(crate) fn code(snippets: &Snippets, model: &str, view: &PageContext) -> Mark
 }
 
 /// `origin` is the address that the code calls, to which `page.js` adds the path prefix of a proxy.
-fn block(title: &str, code: &str, origin: &str) -> Markup {
+fn block(title: &str, code: &str, origin: &str) -> Html {
     html! {
         h3 { (title) }
         div.snippet { pre tabindex="0" data-origin=(origin) { (code) } button.copy type="button" { "copy" } }
