@@ -17,8 +17,9 @@ from .imports import SITE_FOLDER, Origin, Source, is_in, origin
 
 # Libraries read time zones, certificates and facts about the machine from these.
 OF_SYSTEM = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
-# An environment of conda has its own.
-OF_ENVIRONMENT = tuple(os.path.join(sys.base_prefix, name) for name in ("etc", "lib", "share", "ssl"))
+# An environment of conda has its own. Its libraries use their real paths, also if Python was started through a link.
+PREFIXES = (sys.base_prefix, os.path.realpath(sys.base_prefix))
+OF_ENVIRONMENT = tuple(os.path.join(prefix, name) for prefix in PREFIXES for name in ("etc", "lib", "share", "ssl"))
 # Secrets are mounted there.
 OF_RUNTIME = ("/run", "/var/run")
 # Libraries keep their downloads and settings in such folders. That of Hugging Face may have any name, but its
