@@ -31,7 +31,7 @@ use crate::caller::Caller;
 use crate::error::{OperationError, Result};
 use crate::node::{Node, RunningNode};
 
-/// What the caller has announced about the file, after validation.
+/// The validated metadata of a request to push a model file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PushMetadata {
     pub(crate) model: ModelName,

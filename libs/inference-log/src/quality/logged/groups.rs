@@ -15,7 +15,9 @@ use super::codes::{Dictionary, NONE, VALUES_MAX};
 use super::custom::{CustomMetrics, CustomTerms};
 use super::join::{BY_CLASS, GroupKey, JoinCounts, JoinedRows, LabelledRow, VersionRows};
 use super::keys::FastMap;
-use super::reading::{QueryReader, ScoreInterpretation, VersionReader};
+use super::reading::query_reader::QueryReader;
+use super::reading::score_interpretation::ScoreInterpretation;
+use super::reading::version_reader::VersionReader;
 use super::{NO_LABELS, Periods, add_unusable};
 
 /// Maximum number of rows of the groups that the cores measure at the same time. A group with more than a

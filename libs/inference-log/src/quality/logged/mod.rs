@@ -54,7 +54,7 @@ pub use self::custom::{Formula, FormulaError};
 use self::join::{Join, JoinedRows};
 use self::label_join::LabelJoin;
 use self::outputs::ChosenOutputs;
-use self::reading::QueryReader;
+use self::reading::query_reader::QueryReader;
 use crate::tables::query::LoggedTables;
 use crate::tables::scan::{LogField, LogFiles, RowGroup};
 

@@ -8,8 +8,8 @@ use super::codes::{Dictionary, NONE};
 use super::join::LabelledRow;
 use super::labels::Value;
 use super::outputs::Predictions;
-use super::reading::QueryReader;
 pub(in crate::quality) use super::reading::detector::is_ambiguous;
+use super::reading::query_reader::QueryReader;
 
 /// Recognises no output by its name, because the caller has already chosen the outputs.
 const NO_NAMES: OutputNames =

@@ -8,7 +8,10 @@ use starling_statistics::quality::{QualityQuery, Task};
 use super::super::classes::sorted;
 use super::super::codes::NONE;
 use super::super::outputs::Predictions;
-use super::{PredictedClassSource, QueryReader, Score, ScoreInterpretation, VersionReader, quoted};
+use super::classifier_facts::quoted;
+use super::query_reader::QueryReader;
+use super::score_interpretation::ScoreInterpretation;
+use super::version_reader::{PredictedClassSource, Score, VersionReader};
 use crate::quality::plain;
 
 const ANOMALY: &str = "1";
