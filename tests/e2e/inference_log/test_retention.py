@@ -363,6 +363,10 @@ class AuditedVersions(unittest.TestCase):
         for label in ("v2", "v3", "v4"):
             self.serve(label)
 
+    def keep_two_versions(self):
+        # `route set` uses a version. If that is outdated a second later, it stays loaded for ten minutes by default.
+        self.node.apply("Model", "m", {"keepVersions": 2, "placement": {"idle": "1s"}})
+
     def labels(self):
         return [version["label"] for version in json.loads(self.node.run("get", "versions", "m", "-o", "json"))]
 
@@ -392,7 +396,7 @@ class AuditedVersions(unittest.TestCase):
     @pytest.mark.long
     def test_keep_versions_deletes_a_version_once_its_rows_have_expired(self):
         self.audit_v1(self.node, retention="400d")
-        self.node.apply("Model", "m", {"keepVersions": 2})
+        self.keep_two_versions()
         self.wait_for_status("v1 is audited until")
         # v2 stays until it is unloaded, which may be after the round that has kept v1.
         eventually("v2 is deleted", lambda: "v2" not in self.labels())
@@ -403,7 +407,7 @@ class AuditedVersions(unittest.TestCase):
     @pytest.mark.long
     def test_without_a_retention_keep_versions_deletes_and_says_so(self):
         self.audit_v1(self.node)
-        self.node.apply("Model", "m", {"keepVersions": 2})
+        self.keep_two_versions()
         eventually("v1 is deleted", lambda: self.labels() == ["v3", "v4"])
         self.wait_for_status("audited predictions are deleted too")
 
@@ -417,7 +421,7 @@ class AuditedVersions(unittest.TestCase):
         third.kill()
         refusal = self.refusal("model", "delete", "m", "--version", "v2")
         self.assertRegex(refusal, f"may have audited predictions.*node {node_id}.*`--force`$")
-        self.node.apply("Model", "m", {"keepVersions": 2})
+        self.keep_two_versions()
         self.wait_for_status("v2 is perhaps audited")
         self.assertEqual(self.labels(), ["v1", "v2", "v3", "v4"])
 
