@@ -26,6 +26,10 @@ HAS_OPENSSL := $(shell pkg-config --atleast-version=3 openssl 2>/dev/null && ech
 export OPENSSL_NO_VENDOR ?= $(HAS_OPENSSL)
 # Property tests try the same cases in every run. `make stress` and `make test-outside` look for new ones.
 export PROPTEST_RNG_SEED ?= 1
+# The client of Hugging Face cannot connect if this time limit is over 24 days, as some machines with a proxy set it.
+ifdef HF_HUB_ETAG_TIMEOUT
+export HF_HUB_ETAG_TIMEOUT := $(shell echo $$(($(HF_HUB_ETAG_TIMEOUT) < 86400 ? $(HF_HUB_ETAG_TIMEOUT) : 86400)))
+endif
 # uv installs packages without bytecode. With this variable, which many images set, every process would compile them again.
 unexport PYTHONDONTWRITEBYTECODE
 

@@ -77,7 +77,7 @@ stress: ## Run `make check P=… T=…` ten times on a busy machine, with new se
 	@$(MAKE) check CHECK_FLAGS=--stress
 
 .PHONY: test-setup
-test-setup: programs test-quick-setup packages-stored-mlflow packages-old-adbc $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(REDIS) $(CHROMIUM)
+test-setup: programs test-quick-setup packages-stored-mlflow packages-old-adbc packages-onnx-extensions $(PROMETHEUS) $(ALERTMANAGER) $(NGINX) $(REDIS) $(CHROMIUM)
 	@tests/support/kafka.sh fetch
 	@printf 'export %s\n' $(TEST_ENVIRONMENT) ORT_DYLIB_PATH=$(ORT_DYLIB_PATH) ORT_DISABLE_TELEMETRY=$(ORT_DISABLE_TELEMETRY) >$(CACHE)/test.env
 

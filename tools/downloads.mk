@@ -22,18 +22,20 @@ PACKAGES_interop := --requirement tests/requirements.txt
 PACKAGES_stored-mlflow := --no-deps mlflow-skinny==3.18.2 importlib-metadata==8.7.0 zipp==3.23.0
 # The last driver that names no types.
 PACKAGES_old-adbc := --no-deps adbc-driver-postgresql==1.12.0
-PACKAGES_uv := uv==0.13.8
+# It has no build for Python 3.14. The tests load only its operators, which call no function of Python.
+PACKAGES_onnx-extensions := --no-deps --only-binary :all: --python-version 3.13 onnxruntime-extensions==0.15.2
+PACKAGES_uv := uv==0.14.1
 PACKAGES_outside := --requirement tests/outside/requirements.txt
 # The last three are for the generated Python client.
-PACKAGES_openapi := openapi-spec-validator==0.9.0 schemathesis==4.32.5 openapi-generator-cli==7.26.0 pydantic==2.14.4 python-dateutil==4.0.0 urllib3==2.8.1
+PACKAGES_openapi := openapi-spec-validator==0.9.0 schemathesis==4.32.5 openapi-generator-cli==7.29.0 pydantic==2.14.4 python-dateutil==4.0.0 urllib3==2.8.1
 PACKAGES_airflow := --requirement tests/outside/requirements-airflow.txt
 PACKAGES_notebook := nbclient==0.11.0 ipykernel==7.4.0
-PACKAGES_keras := keras==3.16.0 tensorflow-cpu==2.22.1 tf2onnx==1.17.0 numpy==2.4.6
-PACKAGES_feast := feast==0.68.0
-PACKAGES_kubernetes := kubernetes-validate==1.37.0 numpy==2.4.6 onnx==1.24.0
+PACKAGES_keras := keras==3.16.0 tensorflow-cpu==2.22.1 tf2onnx==1.18.0 numpy==2.6.0
+PACKAGES_feast := feast==0.69.0
+PACKAGES_kubernetes := kubernetes-validate==1.37.0 numpy==2.6.0 onnx==1.24.0
 PACKAGES_linters := --requirement tools/requirements.txt
 PACKAGES_models := --requirement tests/models/digits/requirements.txt
-PACKAGES_datafusion := datafusion==55.0.0
+PACKAGES_datafusion := datafusion==56.0.0
 PACKAGES_duckdb := duckdb==2.0.1
 # The tests have pandas 2, and all that pandas 3 needs.
 PACKAGES_pandas3 := --no-deps pandas==3.1.2
@@ -49,12 +51,12 @@ PACKAGES_onnxruntime-wheel := --no-deps onnxruntime==$(ONNXRUNTIME_VERSION)
 PACKAGES_triton := --no-deps --requirement bench/rival/requirements.txt
 # Each rival has a folder of its own, because their dependencies conflict. The model libraries are those of the tests.
 # The workers of MLServer die with a uvloop after 0.21.
-PACKAGES_mlserver := mlserver==1.7.1 uvloop==0.21.0 httptools==0.9.0 numpy==2.4.6 pandas==2.3.3
+PACKAGES_mlserver := mlserver==1.7.1 uvloop==0.21.0 httptools==0.9.0 numpy==2.6.0 pandas==2.3.3
 PACKAGES_mlserver-runtimes := --no-deps $(foreach name,sklearn xgboost lightgbm catboost mlflow,mlserver-$(name)==1.7.1)
-PACKAGES_bentoml := bentoml==1.4.40 uvloop==0.24.0 httptools==0.9.0 numpy==2.4.6
+PACKAGES_bentoml := bentoml==1.4.40 uvloop==0.24.0 httptools==0.9.0 numpy==2.6.0
 # Its other dependencies are among those of the tests.
 PACKAGES_litserve := --no-deps litserve==0.2.19 pyzmq==27.3.0
-PACKAGES_redis := redis==8.1.0 hiredis==3.5.0
+PACKAGES_redis := redis==8.2.1 hiredis==3.5.0
 PACKAGES_onnxmltools := --no-deps onnxmltools==1.16.0
 
 packages-%:

@@ -18,7 +18,7 @@ if [ ! -d "$folder" ]; then
     partial=$(mktemp -d "$folder.XXXXXX")
     trap 'rm -rf "$partial"' EXIT
     # uv is ten times as fast, but does not read pip's configuration, such as a private index.
-    { [ "$name" != uv ] && tools/python-packages.sh uv uv==0.13.8 &&
+    { [ "$name" != uv ] && tools/python-packages.sh uv uv==0.14.1 &&
         .cache/uv/bin/uv pip install --quiet --no-cache --python python3 --target "$partial" "$@"; } ||
         python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore --upgrade --target "$partial" "$@"
     chmod 755 "$partial"

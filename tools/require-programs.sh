@@ -9,12 +9,14 @@ need() { # Debian's package, then a command that works if it is installed
     "$@" >/dev/null 2>&1 || missing="$missing $package"
 }
 pairs='cc:gcc c++:g++ perl:perl git:git curl:curl openssl:openssl pgrep:procps flock:util-linux'
-[ "${1:-}" = --build ] || pairs="$pairs java:openjdk-17-jre-headless mvn:maven ip:iproute2 mount:mount unshare:util-linux"
+[ "${1:-}" = --build ] || pairs="$pairs java:openjdk-25-jre-headless mvn:maven ip:iproute2 mount:mount unshare:util-linux"
 for pair in $pairs; do
     need "${pair#*:}" command -v "${pair%:*}"
 done
 need python3-pip python3 -m pip --version
 version=$(python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')
+wanted=$(cat "$(dirname "$0")/../.python-version")
+[ "$version" = "$wanted" ] || { echo "the tests need Python $wanted as python3, which is $version here" >&2; exit 1; }
 need "libpython$version" python3 -c "
 import ctypes, os, sysconfig
 name = 'libpython$version.so.1.0'

@@ -14,16 +14,22 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Some tests mount small disks and make network namespaces. Others wait for orphaned processes to end.
       options: --privileged --init
     steps:
       - name: Install the programs that the tests need
         run: |
           apt-get update
-          apt-get install --yes --no-install-recommends \
-            python3-pip python3-venv libpython3.11 openjdk-17-jre-headless maven procps iproute2 locales-all
+          apt-get install --yes --no-install-recommends maven procps iproute2 locales-all
       - uses: actions/checkout@v5
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
+      - uses: astral-sh/setup-uv@v7
+      - name: Install the Python of .python-version
+        run: uv venv --seed /opt/python && echo /opt/python/bin >>"$GITHUB_PATH"
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/cache@v4
         with:

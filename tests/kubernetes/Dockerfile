@@ -2,5 +2,5 @@
 ARG BASE=starling:python
 FROM $BASE
 USER root
-RUN pip install --no-cache-dir pandas scikit-learn==1.9.1 skl2onnx==1.20.0 'tritonclient[grpc]==2.73.0' urllib3
+RUN pip install --no-cache-dir pandas scikit-learn==1.9.1 skl2onnx==1.21.0 'tritonclient[grpc]==2.75.0' urllib3
 USER starling

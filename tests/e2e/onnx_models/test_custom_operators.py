@@ -13,7 +13,6 @@ os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 
 import numpy as np
 import onnxruntime
-import onnxruntime_extensions
 import pyarrow.parquet
 import tritonclient.grpc as grpcclient
 
@@ -21,7 +20,7 @@ from node import BINARY, FETCHED_RUNTIME, HANG_SECONDS, ROOT, Node, eventually
 from sum_model import sum_of
 
 TEXT_LABEL = ROOT / "tests/models/testdata/text_label.onnx"
-OPERATORS = onnxruntime_extensions.get_library_path()
+[OPERATORS] = map(str, (ROOT / ".cache/onnx-extensions/onnxruntime_extensions").glob("*.so"))
 LIBPYTHON = f"libpython{sys.version_info.major}.{sys.version_info.minor}.so.1.0"
 INSTALL_LIMIT_SECONDS = 300
 TEXTS = ["thank you", "where is it, naïve café?", "the end"]

@@ -20,7 +20,7 @@ from package_index import write_wheel
 from node import BINARY, ROOT
 
 STORE = Path(os.environ.get("IMAGE_STORE", ROOT / ".cache/images"))
-DEBIAN, RUST = "docker.io/library/debian:bookworm-slim", "docker.io/library/rust:1.95-bookworm"
+DEBIAN, RUST = "docker.io/library/debian:bookworm-slim", "docker.io/library/rust:1.100-bookworm"
 BUILDAH = ["buildah", "--root", STORE / "storage", "--runroot", STORE / "run"]
 GUIDE = (ROOT / "docs/guides/operate/containers-and-systemd.md").read_text()
 [(CREATE_TOKEN, LOGIN)] = re.findall(r"(?m)^docker exec starling (.*) \| (.*)$", GUIDE)

@@ -181,7 +181,7 @@ def kind_of(inputs: Inputs, encoding: Encoding) -> Hashable:
     learned = list(encoding.categories)
     gaps = {type(one) for one in learned if is_missing(one)}
     present = {one for one in learned if not is_missing(one)}
-    return (
+    kind: tuple[Any, ...] = (
         inputs.dtype(value.column),
         getattr(encoding.categories, "dtype", None),
         tuple(map(name_of, value.ops)),
@@ -189,6 +189,7 @@ def kind_of(inputs: Inputs, encoding: Encoding) -> Hashable:
         frozenset(gaps),
         tuple((type(one), not is_missing(one) and one in present) for one in ("", *value.fills)),
     )
+    return kind
 
 
 def keys_of(inputs: Inputs, column: int, categories: Any) -> tuple[list[Any], Any]:
