@@ -1,5 +1,7 @@
 """The model in KServe's Python server: `python in_kserve.py --http_port=… --grpc_port=…`."""
 
+import asyncio
+
 from kserve import InferOutput, InferResponse, Model, ModelServer
 from score import FEATURES, score
 
@@ -23,4 +25,6 @@ class Score(Model):
 
 
 if __name__ == "__main__":
+    # KServe expects an event loop, which Python no longer creates by itself.
+    asyncio.set_event_loop(asyncio.new_event_loop())
     ModelServer().start([Score()])

@@ -1,5 +1,7 @@
 """A KServe server with one model that answers what it is asked: `python kserve_server.py --http_port=… --grpc_port=…`."""
 
+import asyncio
+
 from kserve import InferOutput, InferResponse, Model, ModelServer
 
 SHAPE = [-1, 4]
@@ -25,4 +27,6 @@ class Identity(Model):
 
 
 if __name__ == "__main__":
+    # KServe expects an event loop, which Python no longer creates by itself.
+    asyncio.set_event_loop(asyncio.new_event_loop())
     ModelServer().start([Identity()])

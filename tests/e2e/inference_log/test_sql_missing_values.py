@@ -50,6 +50,7 @@ QUERIES = [
     "SELECT avg(a), count(b) FROM (SELECT {inputs} FROM {t})",
     "SELECT avg(x) FROM (SELECT {a} AS x FROM {t} UNION ALL SELECT {y} FROM {t})",
     "WITH t AS (SELECT {n} AS n FROM {t}) SELECT count(*) FROM t p JOIN t q ON p.n = q.n + 1",
+    "SELECT rank() OVER (ORDER BY abs({b})) FROM {t} ORDER BY 1",
     "WITH t AS (SELECT {b} AS b FROM {t}) SELECT rank() OVER (ORDER BY abs(b)) FROM t ORDER BY 1",
     "SELECT count(*) FROM {t} p JOIN {t} q ON p.{b} = q.{k}",
     "SELECT count(q.{a}) FROM {t} p LEFT JOIN {t} q ON p.{n} = q.{n} AND q.{k} > p.{b}",
@@ -108,13 +109,9 @@ class MissingNumbers(unittest.TestCase):
                 self.assertNotIn("nan", found.to_csv().lower())
                 np.testing.assert_allclose(found.to_numpy(float), in_duckdb(sql, sent), rtol=1e-6)
 
-    def test_a_join_or_window_that_cannot_be_planned_leads_to_a_subquery(self):
-        for sql in [
-            "SELECT count(*) FROM gaps p JOIN gaps q ON p.inputs.n = q.inputs.n + 1",
-            "SELECT rank() OVER (ORDER BY abs(inputs.b)) FROM gaps",
-        ]:
-            with self.subTest(sql):
-                self.assertIn("select the field in a subquery first", first.attempt("query", sql).stderr)
+    def test_a_join_that_cannot_be_planned_leads_to_a_subquery(self):
+        sql = "SELECT count(*) FROM gaps p JOIN gaps q ON p.inputs.n = q.inputs.n + 1"
+        self.assertIn("select the field in a subquery first", first.attempt("query", sql).stderr)
 
     def test_isnan_and_nanvl_find_the_gaps(self):
         for column, sql in [

@@ -97,6 +97,8 @@ class Churn(kserve.Model):
 
 model = Churn("churn")
 model.load()
+import asyncio
+asyncio.set_event_loop(asyncio.new_event_loop())
 kserve.ModelServer(http_port=int(port), enable_grpc=False).start([model])
 """
 
