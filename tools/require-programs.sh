@@ -16,7 +16,8 @@ done
 need python3-pip python3 -m pip --version
 version=$(python3 -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 wanted=$(cat "$(dirname "$0")/../.python-version")
-[ "$version" = "$wanted" ] || { echo "the tests need Python $wanted as python3, which is $version here" >&2; exit 1; }
+# The comparisons with MLServer and Triton need 3.12.
+[ "$version" = "$wanted" ] || [ "$version" = 3.12 ] || { echo "the tests need Python $wanted as python3, which is $version here" >&2; exit 1; }
 need "libpython$version" python3 -c "
 import ctypes, os, sysconfig
 name = 'libpython$version.so.1.0'

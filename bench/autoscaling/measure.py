@@ -74,7 +74,7 @@ class Cluster:
     def predict(self) -> None:
         try:
             status, _ = self.next_node().infer("sleeper", REQUEST)
-        except OSError, http.client.HTTPException:
+        except (OSError, http.client.HTTPException):
             status = 0
         with self.lock:
             self.statuses[status] += 1

@@ -59,5 +59,5 @@ def peak_bytes(process: Any) -> int:
         if (parent := process.parent()) and process.cmdline() == parent.cmdline():
             return 0
         return int(Path(f"/proc/{process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) * 1024
-    except psutil.Error, OSError, IndexError:
+    except (psutil.Error, OSError, IndexError):
         return 0

@@ -72,7 +72,7 @@ def peak_mebibytes(node: Any, model: str) -> float:
         try:
             status = Path(f"/proc/{node.newest_child()}/status").read_text()
             peak = max(peak, int(status.split("VmHWM:")[1].split()[0]))
-        except OSError, ValueError, IndexError, subprocess.SubprocessError:
+        except (OSError, ValueError, IndexError, subprocess.SubprocessError):
             time.sleep(0.005)
     return peak / 1024
 

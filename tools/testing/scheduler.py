@@ -35,12 +35,12 @@ class CpuTime(NamedTuple):
     idle: float
 
     @classmethod
-    def now(cls) -> CpuTime:
+    def now(cls) -> "CpuTime":
         ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:8]]
         idle, per_second = ticks[3] + ticks[4], os.sysconf("SC_CLK_TCK")
         return cls((sum(ticks) - idle) / per_second, idle / per_second)
 
-    def idle_share_since(self, earlier: CpuTime) -> float:
+    def idle_share_since(self, earlier: "CpuTime") -> float:
         return (self.idle - earlier.idle) / max(sum(self) - sum(earlier), 1e-9)
 
 

@@ -77,7 +77,9 @@ class SetUp(unittest.TestCase):
             ("check P=outside/test_native", {"outside"}),
         ]:
             fetched = re.findall(r"python-packages.sh (\S+)", self.make("--dry-run", *arguments.split()).stdout)
-            self.assertEqual(set(fetched), packages | {"interop", "uv", "stored-mlflow", "old-adbc", "onnx-extensions"}, arguments)
+            self.assertEqual(
+                set(fetched), packages | {"interop", "uv", "stored-mlflow", "old-adbc", "onnx-extensions"}, arguments
+            )
 
     def test_a_failed_set_up_ends_the_build_beside_it(self):
         with self.assertRaisesRegex(SystemExit, "the set-up failed"):
