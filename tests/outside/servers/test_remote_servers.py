@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import threading
 import unittest
@@ -264,7 +265,7 @@ class Triton(ServerTest):
         cls.start(
             command,
             f"{cls.urls['v2']}/v2/health/ready",
-            LD_LIBRARY_PATH=str(TRITON / "nvidia_pytriton.libs"),
+            LD_LIBRARY_PATH=f"{TRITON}/nvidia_pytriton.libs:{sysconfig.get_config_var('LIBDIR')}",
             TRITON_PACKAGES=str(TRITON),
             HOLD_FILE=str(cls.hold),
         )
