@@ -1,8 +1,8 @@
-//! Folders made from artifacts. `unpacked/DIGEST` is always complete, and is deleted with its artifact.
+//! Folders made from artifacts. `unpacked/DIGEST` is deleted with its artifact. A power loss can damage it, so each
+//! load compares it with the artifact.
 
-use std::fs::{self, File};
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use uuid::Uuid;
 
@@ -23,14 +23,11 @@ impl ScratchFolder {
         &self.path
     }
 
-    /// Moves the folder to `path`, completely or not at all. Its files must be synced. An existing folder is
-    /// kept. Blocks.
+    /// Moves the folder to `path`, completely or not at all. An existing folder is kept. Blocks.
     pub fn settle(self, path: &Path) -> io::Result<()> {
-        sync_folders(&self.path)?;
         match fs::rename(&self.path, path) {
             Err(_) if path.is_dir() => Ok(()),
-            Err(error) => Err(error),
-            Ok(()) => File::open(path.parent().unwrap_or(path))?.sync_all(),
+            renamed => renamed,
         }
     }
 }
@@ -46,16 +43,6 @@ impl Drop for ScratchFolder {
             Ok(()) => {}
         }
     }
-}
-
-fn sync_folders(folder: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            sync_folders(&entry.path())?;
-        }
-    }
-    File::open(folder)?.sync_all()
 }
 
 #[cfg(test)]

@@ -43,8 +43,8 @@ pub(super) fn gzip_head(file: &Path) -> Option<Vec<u8>> {
     Some(head)
 }
 
-/// Writes the members of a tar into an empty folder, and syncs them. They need no more space than the tar
-/// itself. Blocking.
+/// Writes the members of a tar into an empty folder. They need no more space than the tar itself. They are not synced,
+/// so check a folder that is kept with [`is_unpacked_in`]. Blocking.
 ///
 /// # Errors
 /// A member is not a plain file, its name leads out of the folder, or there are too many members. Files that
@@ -85,8 +85,6 @@ pub fn unpack(bundle: &Path, folder: &Path) -> Result<(), BundleError> {
         if written != announced {
             return Err(refuse(format!("{written} of its {announced} bytes are there")));
         }
-
-        file.sync_all().map_err(|error| BundleError::io(&destination, error))?;
     }
     Ok(())
 }
