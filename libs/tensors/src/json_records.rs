@@ -15,6 +15,15 @@ pub struct Cell<'a> {
     pub(crate) decimal: Option<f64>,
 }
 
+impl<'a> Cell<'a> {
+    /// `None` unless the whole text is a number of JSON that [`short_decimal`] reads.
+    #[inline(always)]
+    pub fn from_decimal(text: &'a str) -> Option<Self> {
+        let (decimal, end) = json_decimal(text.as_bytes())?;
+        (end == text.len()).then_some(Self { json: Json(text), decimal: Some(decimal) })
+    }
+}
+
 impl<'a> From<Json<'a>> for Cell<'a> {
     #[inline(always)]
     fn from(json: Json<'a>) -> Self {
@@ -183,8 +192,8 @@ fn json_decimal(json: &[u8]) -> Option<(f64, usize)> {
     let (decimal, end) = leading_decimal(json)?;
     let first = usize::from(json[0] == b'-');
     // `&&` would add a branch on the first digit, which the CPU cannot predict.
-    let has_leading_zero = (json[first] == b'0') & json.get(first + 1)?.is_ascii_digit();
-    let is_plain = !has_leading_zero && json[end - 1] != b'.' && !matches!(json.get(end)?, b'e' | b'E');
+    let has_leading_zero = (json[first] == b'0') & json.get(first + 1).is_some_and(u8::is_ascii_digit);
+    let is_plain = !has_leading_zero && json[end - 1] != b'.' && !matches!(json.get(end), Some(b'e' | b'E'));
     is_plain.then_some((decimal, end))
 }
 
@@ -272,6 +281,12 @@ mod tests {
             let expected: Option<Vec<_>> = list.map(|list| list.elements().map(entries).collect());
             prop_assert_eq!(&Records::from_body(&body).and_then(read), &expected);
             prop_assert_eq!(list.and_then(Records::new).and_then(read), expected);
+        }
+
+        #[test]
+        fn a_decimal_is_a_short_number_that_serde_reads(text in r"-?[0-9]{1,3}(\.[0-9]{0,4})?|[-+0-9.e ]{0,8}") {
+            let number = if text.contains([' ', 'e']) { None } else { serde_json::from_str::<f64>(&text).ok() };
+            prop_assert_eq!(Cell::from_decimal(&text).and_then(|cell| cell.decimal), number);
         }
     }
 

@@ -6,10 +6,12 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
+use bumpalo::Bump;
 use starling_domain::models::DataType;
 use starling_proto::inference::{InferParameter, ModelInferRequest};
 use starling_serving::request_schema::RequestSchema;
 use starling_tensors::categories::CELLS_PARAMETER;
+use starling_tensors::json_records::Cell;
 use starling_tensors::json_text::{Json, JsonKind};
 use starling_tensors::json_writer::push_quoted;
 use starling_tensors::missing::is_missing_marker;
@@ -56,7 +58,7 @@ impl<'b> CsvBody<'b> {
         let mut cells = Vec::new();
         let after_first = split_line(text, &mut cells).map_err(|problem| format!("line 1: {problem}"))?;
 
-        let mut json = String::new();
+        let rewritten = Bump::new();
         let mut table = JsonTable::new(schema, dialect);
         // A row such as `0,1` is no header, also if the model's columns are numbered.
         let names = cells.iter().filter(|cell| cell.parse::<f64>().is_err() && table.find(cell).is_some());
@@ -72,13 +74,9 @@ impl<'b> CsvBody<'b> {
             return Err(format!("the CSV body has only a header; if it is a row, {NO_HEADER}").into());
         }
 
-        let mut fields = Vec::from_iter(columns.iter().copied().filter(Option::is_some));
-        fields.dedup();
         // A cell has no JSON type that a model could validate.
-        fields.iter().flatten().for_each(|index| table.field_at(*index).originals = None);
-        write_rows(lines, &columns, schema, &mut json)?;
-        let rows = Json::parse(json.as_bytes()).map_err(|error| error.to_string())?;
-        table.add_lists(&fields, rows.elements())?;
+        columns.iter().flatten().for_each(|index| table.field_at(*index).originals = None);
+        add_lines(lines, &columns, schema, &rewritten, &mut table)?;
 
         let mut read = finish(table, ModelInferRequest::default(), AnswerForm::Predictions)?;
         for input in &mut read.request.inputs {
@@ -142,14 +140,27 @@ fn columns_by_position(
     require_width(1, expected, width).map(|()| vec![Some(index); width])
 }
 
-/// Writes the lines as a JSON list, in which each row is a list with a value for each field.
-fn write_rows(
-    mut lines: &str,
+/// Adds a row for each line. The table borrows a plain number from the body, and any other value from `rewritten`.
+fn add_lines<'j>(
+    mut lines: &'j str,
     columns: &[Option<usize>],
     schema: &RequestSchema,
-    json: &mut String,
+    rewritten: &'j Bump,
+    table: &mut JsonTable<'_, 'j>,
 ) -> Result<(), RequestError> {
-    let is_matrix = matches!(columns, [.., Some(one), Some(other)] if one == other);
+    let matrix = match columns {
+        [.., one, other] if one == other => *one,
+        _ => None,
+    };
+    let is_text = |index| matches!(type_in(schema, index), None | Some((DataType::Bytes, _)));
+    let fields = Vec::from_iter(columns.iter().map(|index| index.map(|index| (index, is_text(index)))));
+    let mut json = String::new();
+    let take_value = |json: &mut String| {
+        let text = rewritten.alloc_slice_copy(json.as_bytes());
+        json.clear();
+        Json::parse(text).map_err(|error| error.to_string())
+    };
+
     let mut cells = Vec::new();
     let mut empty_count = 0;
     let mut row = 0;
@@ -163,23 +174,37 @@ fn write_rows(
             return Err(format!("more than {MISSING_VALUES_MAX} cells are empty; send fewer rows").into());
         }
 
-        json.extend([if row == 1 { "[" } else { "," }, if is_matrix { "[[" } else { "[" }]);
-        for (cell, index) in cells.iter().zip(columns).filter_map(|(cell, index)| Some((cell, (*index)?))) {
-            json.extend((!json.ends_with('[')).then_some(','));
-            match type_in(schema, index) {
-                _ if cell.is_empty() => json.push_str("null"),
-                None | Some((DataType::Bytes, _)) => push_quoted(cell, json),
-                Some(_) => push_number(cell.trim(), json),
+        for (cell, field) in cells.iter().zip(&fields) {
+            let Some((index, is_text)) = *field else { continue };
+            match cell {
+                _ if matrix.is_some() => {
+                    json.push(if json.is_empty() { '[' } else { ',' });
+                    push_cell(cell, is_text, &mut json);
+                }
+                Cow::Borrowed(text) if !is_text && let Some(number) = Cell::from_decimal(text) => {
+                    table.add_value(index, number)?;
+                }
+                _ => {
+                    push_cell(cell, is_text, &mut json);
+                    table.add_value(index, take_value(&mut json)?)?;
+                }
             }
         }
-        json.push_str(if is_matrix { "]]" } else { "]" });
+        if let Some(index) = matrix {
+            json.push(']');
+            table.add_value(index, take_value(&mut json)?)?;
+        }
+        table.end_row()?;
     }
-    json.push(']');
     Ok(())
 }
 
-/// Writes the cell of a numeric or boolean input. Anything unusual, such as `+1`, is left to the input as a string.
-fn push_number(cell: &str, json: &mut String) {
+/// Writes a cell as JSON. An unusual number, such as `+1`, is left to the input as a string.
+fn push_cell(cell: &str, is_text: bool, json: &mut String) {
+    if is_text && !cell.is_empty() {
+        return push_quoted(cell, json);
+    }
+    let cell = cell.trim();
     if is_missing_marker(cell) || is_missing_number(cell) {
         return json.push_str("null");
     }
@@ -204,7 +229,8 @@ fn split_line<'t>(mut text: &'t str, cells: &mut Vec<Cow<'t, str>>) -> Result<&'
             cells.push(if cell.contains('"') { cell.replace("\"\"", "\"").into() } else { cell.into() });
             &quoted[end + 1..]
         } else {
-            let (cell, rest) = text.split_at(text.find([',', '\n', '\r']).unwrap_or(text.len()));
+            let end = text.bytes().position(|byte| matches!(byte, b',' | b'\n' | b'\r'));
+            let (cell, rest) = text.split_at(end.unwrap_or(text.len()));
             cells.push(cell.into());
             rest
         };

@@ -370,7 +370,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
     }
 
     #[inline(always)]
-    fn add_value(&mut self, index: usize, value: impl Into<Cell<'j>>) -> Result<(), String> {
+    pub(super) fn add_value(&mut self, index: usize, value: impl Into<Cell<'j>>) -> Result<(), String> {
         let cell = value.into();
         let row = self.rows + 1;
         if self.field_at(index).rows < self.rows {
@@ -388,7 +388,7 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         Ok(())
     }
 
-    fn end_row(&mut self) -> Result<(), String> {
+    pub(super) fn end_row(&mut self) -> Result<(), String> {
         self.rows += 1;
         if std::mem::take(&mut self.values_in_row) != self.width {
             for index in 0..self.fields.len() {
