@@ -19,6 +19,8 @@ use crate::quality::logged::ground_truth::PREDICTED_AT;
 
 /// The memory of a hash join for one row of `ground_truth`, with all of its columns.
 const HASHED_ROW_BYTES: u64 = 256;
+/// With more labels, a filter that looks up each logged row before the join costs more than it saves.
+const FILTERING_ROWS_MAX: u64 = 100_000;
 
 /// Returns the session for a query whose `ground_truth` has this many rows.
 pub(super) fn plan_for(mut state: SessionState, rows: u64) -> SessionState {
@@ -29,6 +31,9 @@ pub(super) fn plan_for(mut state: SessionState, rows: u64) -> SessionState {
         options.execution.target_partitions = options.execution.target_partitions.max(2);
         return state;
     }
+
+    state.config_mut().options_mut().optimizer.enable_join_dynamic_filter_pushdown =
+        rows <= FILTERING_ROWS_MAX;
 
     // The sides of a join can be swapped only before later rules have repartitioned them.
     let mut rules = state.physical_optimizers().to_vec();

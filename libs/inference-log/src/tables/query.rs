@@ -476,7 +476,7 @@ fn in_several_types(
 }
 
 /// Bytes that a query may use on the disk with this folder: half of the space beyond the reserve.
-fn spare_bytes(folder: &Path) -> Result<u64, RowsError> {
+pub(crate) fn spare_bytes(folder: &Path) -> Result<u64, RowsError> {
     Ok(starling_disk::spare_bytes(folder)? / 2)
 }
 
@@ -518,13 +518,13 @@ pub(super) fn files_table(
 }
 
 /// Writes rows to a file, within the free space of its disk.
-pub(crate) enum Writer {
+enum Writer {
     Preview { rows: Vec<RecordBatch>, schema: SchemaRef, count: u64 },
     File { encoder: Box<FileEncoder>, file: File, bytes_max: u64, count: u64, is_lines: bool },
 }
 
 impl Writer {
-    pub(crate) fn new(format: Option<SinkFormat>, schema: &SchemaRef, out: &Path) -> Result<Self, RowsError> {
+    fn new(format: Option<SinkFormat>, schema: &SchemaRef, out: &Path) -> Result<Self, RowsError> {
         let Some(format) = format else {
             return Ok(Self::Preview { rows: Vec::new(), schema: Arc::clone(schema), count: 0 });
         };
@@ -536,7 +536,7 @@ impl Writer {
         Ok(Self::File { encoder, file, bytes_max, count: 0, is_lines })
     }
 
-    pub(crate) fn write(&mut self, batch: RecordBatch) -> Result<(), RowsError> {
+    fn write(&mut self, batch: RecordBatch) -> Result<(), RowsError> {
         match self {
             Self::Preview { rows, count, .. } => {
                 let preview_rows = DISPLAYED_MAX.saturating_sub(*count as usize).min(batch.num_rows());
@@ -560,7 +560,7 @@ impl Writer {
         }
     }
 
-    pub(crate) fn finish(self, out: &Path) -> Result<u64, RowsError> {
+    fn finish(self, out: &Path) -> Result<u64, RowsError> {
         match self {
             Self::Preview { mut rows, schema, count } => {
                 if rows.is_empty() {

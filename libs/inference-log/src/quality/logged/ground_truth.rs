@@ -1,6 +1,7 @@
 //! Computes the rows of the SQL table `ground_truth`: the label of each prediction that a quality report measures.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,19 +11,22 @@ use datafusion::arrow::array::{
 };
 use datafusion::arrow::compute::{cast, take};
 use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit, TimestampMicrosecondType};
+use datafusion::parquet::arrow::ArrowWriter;
+use datafusion::parquet::errors::ParquetError;
+use datafusion::parquet::file::properties::{EnabledStatistics, WriterProperties};
 use parking_lot::Mutex;
 use starling_rows::RowsError;
-use starling_rows::sink::SinkFormat;
 use starling_statistics::quality::QualityQuery;
 
 use super::label_entries::LabelMatch;
 use super::label_join::{LabelJoin, MatchCounts};
 use super::labels::Value;
 use super::{HashFunction, join_notes, near_misses};
-use crate::tables::query::{LoggedTables, Writer};
+use crate::tables::query::{LoggedTables, spare_bytes};
 use crate::tables::scan::{LogBatch, LogField, LogFiles, for_each_batch};
 
 pub(crate) const PREDICTED_AT: &str = "predicted_at";
+const ROW_GROUP_ROWS: usize = 1 << 17;
 
 /// The sources of the labels of the models that a query may read.
 pub struct LabelSources {
@@ -72,7 +76,7 @@ impl LabelSources {
         // Feedback is stored in the log, so it is read before `confine`.
         logs.sort_by_key(|(recording, _)| self.has_table(&recording.model));
 
-        let writer = Mutex::new(Writer::new(Some(SinkFormat::Parquet), &schema(), path)?);
+        let writer = Mutex::new(LabelFile::create(path)?);
         let mut notes = Vec::new();
         for (recording, log) in logs {
             let model = recording.model.as_str();
@@ -89,8 +93,43 @@ impl LabelSources {
             let own = describe(&query, &join, &matches)?;
             notes.extend(own.into_iter().map(|note| format!("ground_truth of {model}: {note}")));
         }
-        Ok((writer.into_inner().finish(path)?, notes))
+        Ok((writer.into_inner().finish()?, notes))
     }
+}
+
+/// A Parquet file that one query reads once. Compression, statistics and a dictionary of the ids would only cost time.
+struct LabelFile {
+    writer: ArrowWriter<File>,
+    bytes_max: u64,
+}
+
+impl LabelFile {
+    fn create(path: &Path) -> Result<Self, RowsError> {
+        let properties = WriterProperties::builder()
+            .set_statistics_enabled(EnabledStatistics::None)
+            .set_column_dictionary_enabled("decision".into(), false)
+            .set_column_dictionary_enabled(PREDICTED_AT.into(), false)
+            .set_max_row_group_row_count(Some(ROW_GROUP_ROWS));
+        let writer = ArrowWriter::try_new(File::create(path)?, schema(), Some(properties.build()));
+        Ok(Self { writer: writer.map_err(unwritable)?, bytes_max: spare_bytes(path)? })
+    }
+
+    fn write(&mut self, rows: &RecordBatch) -> Result<(), RowsError> {
+        if self.writer.bytes_written() as u64 > self.bytes_max {
+            let reason = format!("the disk has no space for `ground_truth`; limit its `{PREDICTED_AT}`");
+            return Err(RowsError::Refused(reason));
+        }
+        self.writer.write(rows).map_err(unwritable)
+    }
+
+    /// Returns the number of rows.
+    fn finish(self) -> Result<u64, RowsError> {
+        Ok(self.writer.close().map_err(unwritable)?.file_metadata().num_rows().unsigned_abs())
+    }
+}
+
+fn unwritable(error: ParquetError) -> RowsError {
+    RowsError::storage("ground_truth", error)
 }
 
 /// The notes on predictions and labels that have no row.
@@ -126,12 +165,12 @@ impl<'a> Export<'a> {
         Self { model, join, names, numbers: values.iter().map(number).collect() }
     }
 
-    fn write(&self, writer: &Mutex<Writer>) -> Result<MatchCounts, RowsError> {
+    fn write(&self, writer: &Mutex<LabelFile>) -> Result<MatchCounts, RowsError> {
         let mut fields = self.join.fields(true);
         fields.push(LogField::column("decision"));
         let matches = Mutex::new(MatchCounts::default());
         for_each_batch(&self.join.groups, &fields, |_, batch| match self.rows(&batch, &matches)? {
-            Some(rows) => writer.lock().write(rows),
+            Some(rows) => writer.lock().write(&rows),
             None => Ok(()),
         })?;
         Ok(matches.into_inner())
