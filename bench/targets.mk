@@ -17,7 +17,8 @@ bench-jobs: release packages-interop ## Measure jobs: two nodes beside one, requ
 .PHONY: bench-streams
 bench-streams: release packages-interop $(REDIS) ## Measure a model between two topics of Kafka beside a loop that copies one to the other
 	STARLING_BIN=$(CURDIR)/target/release/starling REDIS=$(REDIS) PYTHONPATH=$(CACHE)/interop:tests/support \
-	    python3 bench/tables/streams.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick)
+	    python3 bench/tables/streams.py target/release/starling $(if $(filter-out 0,$(QUICK)),--quick) \
+	    $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(ONLY),--only $(ONLY))
 
 .PHONY: bench-record
 bench-record: release packages-interop packages-datafusion ## Measure a query over ten million logged predictions beside PyPI's datafusion

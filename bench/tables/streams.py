@@ -1,6 +1,6 @@
 """Measures streams: a model between two topics beside a bare loop that copies one to the other.
 
-    make bench-streams        (QUICK=1: one round of less; ONLY=rate, latency or lookup)
+    make bench-streams        (QUICK=1: one round of less; ROUNDS=7; ONLY='rate latency lookup')
 """
 
 import argparse
@@ -166,7 +166,8 @@ class RunningStream:
         self.source = f"single-{contestants.turn}"
         kafka.topic(self.source, PARTITIONS)
         self.target, self.stop = contestants.start(who, self.source, delivery=delivery)
-        self.producer = Producer({"bootstrap.servers": kafka.address, "linger.ms": 0})
+        # Without a limit on the requests under way, each message gets its own, and they queue up in a busy broker.
+        self.producer = Producer({"bootstrap.servers": kafka.address, "linger.ms": 0, "max.in.flight": 1})
         settings = {"bootstrap.servers": kafka.address, "group.id": f"reader-{self.target}", "enable.auto.commit": False}
         self.reader = Consumer(settings | {"auto.offset.reset": "earliest", "isolation.level": "read_committed"})
         self.reader.subscribe([self.target])
@@ -221,9 +222,9 @@ def latencies(contestants, rounds, seconds):
             stream.watcher.close()
 
 
-def main(starling, is_quick, only):
+def main(starling, is_quick, rounds, only):
     print(f"targets: {TARGETS}", flush=True)
-    rounds, total, seconds = (1, 50_000, 5) if is_quick else (7, 400_000, 5)
+    rounds, total, seconds = (1, 50_000, 5) if is_quick else (rounds, 400_000, 5)
     kafka, redis, node = Kafka(), Redis(), None
     try:
         node = Node("--job-places", f"kafka://{kafka.address}")
@@ -231,11 +232,11 @@ def main(starling, is_quick, only):
         eventually("jobs are known", lambda: "Job" not in node.run("get", "jobs"))
         contestants = Contestants(starling, kafka, node)
         # The rates come first, because the broker is slow until Java has compiled its code.
-        if only in (None, "rate"):
+        if "rate" in only:
             with_a_backlog(contestants, rounds, total)
-        if only in (None, "latency"):
+        if "latency" in only:
             latencies(contestants, rounds, seconds)
-        if only in (None, "lookup"):
+        if "lookup" in only:
             with_and_without_lookup(contestants, redis, rounds, total)
     finally:
         if node:
@@ -250,6 +251,8 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("starling")
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--only", choices=("rate", "latency", "lookup"))
+    parser.add_argument("--rounds", type=int, default=7)
+    parts = ("rate", "latency", "lookup")
+    parser.add_argument("--only", nargs="+", choices=parts, default=parts)
     arguments = parser.parse_args()
-    main(arguments.starling, arguments.quick, arguments.only)
+    main(arguments.starling, arguments.quick, arguments.rounds, arguments.only)
