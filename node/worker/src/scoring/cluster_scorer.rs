@@ -30,6 +30,9 @@ use crate::ScoringError;
 /// Each connection carries one streaming call, of which a node runs 64 requests at a time. More connections would
 /// fill the model's queue, which other clients share.
 const CONNECTIONS_MAX: usize = 4;
+/// A small batch of a fast model uses one connection, because a further thread and call cost more than they save.
+const SMALL_BATCH_MAX: usize = 64;
+const FAST_BATCH_MAX: Duration = Duration::from_millis(5);
 /// Maximum number of versions whose signatures are remembered.
 const SIGNATURES_MAX: usize = 64;
 const ROUTING_KEY_BYTES_MAX: usize = 1_024;
@@ -54,6 +57,11 @@ pub struct ClusterScorer {
     ranks: HashMap<String, Arc<OutputRanks>>,
     /// The id of the current group.
     group: String,
+    group_started: Instant,
+    /// The number of connections that the current group uses.
+    parts: usize,
+    /// Whether the last group was scored within [`FAST_BATCH_MAX`].
+    was_fast: bool,
 }
 
 impl ClusterScorer {
@@ -81,6 +89,9 @@ impl ClusterScorer {
             unconfirmed: Mutex::default(),
             ranks: HashMap::new(),
             group: String::new(),
+            group_started: Instant::now(),
+            parts: 1,
+            was_fast: false,
         };
         cluster.fetch_schema().await?;
         Ok(cluster)
@@ -88,7 +99,7 @@ impl ClusterScorer {
 
     /// One for each part of a batch. The parts are scored at the same time.
     pub(super) fn connections(&self) -> &[Channel] {
-        &self.connections
+        &self.connections[..self.parts]
     }
 
     /// Updates the cached schema. Returns whether the update changes how messages are read.
@@ -116,12 +127,15 @@ impl ClusterScorer {
     }
 
     /// Begins a new group. If `count_group` was not called for the previous one, its requests are never counted.
-    pub(super) async fn begin_group(&mut self) {
+    pub(super) async fn begin_group(&mut self, messages: usize) {
         if self.schema_fetched.elapsed() >= SCHEMA_TTL {
             // If this fetch fails, the calls that follow fail too.
             let _ = self.fetch_schema().await;
         }
         self.group = connection::new_request_id();
+        self.group_started = Instant::now();
+        let is_small = messages == 1 || self.was_fast && messages <= SMALL_BATCH_MAX;
+        self.parts = if is_small { 1 } else { self.connections.len() };
         self.unconfirmed.get_mut().clear();
     }
 
@@ -181,13 +195,14 @@ impl ClusterScorer {
     /// Ends the group. The returned future makes the nodes count and log its requests. The connections may
     /// lead to different nodes, and each counts the requests that it has answered.
     pub(super) fn count_group(&mut self) -> impl Future<Output = Result<(), String>> + Send + use<> {
+        self.was_fast = self.group_started.elapsed() <= FAST_BATCH_MAX;
         let request = CountRequest { group: std::mem::take(&mut self.group) };
         let count = |connection: &Channel| {
             let client = FeedbackClient::new(connection.clone());
             let request = request.clone();
             async move { retry_while_throttled(|| async { client.clone().count(request.clone()).await }).await }
         };
-        let counts = futures::future::try_join_all(Vec::from_iter(self.connections.iter().map(count)));
+        let counts = futures::future::try_join_all(Vec::from_iter(self.connections().iter().map(count)));
         async move {
             let counted = counts.await.map(drop);
             counted.map_err(|status| format!("the node has not logged the predictions: {}", status.message()))

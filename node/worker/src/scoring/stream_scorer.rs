@@ -164,7 +164,7 @@ impl StreamScorer {
         let mut retries = Retries::new();
         loop {
             if let ModelLocation::Cluster(cluster) = &mut self.model {
-                self.runtime.block_on(cluster.begin_group());
+                self.runtime.block_on(cluster.begin_group(incoming.len()));
             }
 
             let reason = match (self.score_rows(incoming), &mut self.model) {
@@ -230,10 +230,11 @@ impl StreamScorer {
         };
         let part_size = incoming.len().div_ceil(parts).max(1);
         std::thread::scope(|scope| {
-            let parts = incoming.chunks(part_size).enumerate();
+            let (first, others) = incoming.split_at(part_size.min(incoming.len()));
+            let parts = (1..).zip(others.chunks(part_size));
             let parts = parts.map(|(part, messages)| scope.spawn(move || self.score_part(part, messages)));
             let parts: Vec<_> = parts.collect();
-            let mut answers = Vec::with_capacity(incoming.len());
+            let mut answers = self.score_part(0, first)?;
             for part in parts {
                 // A panic is passed on to the caller, which finds the message that caused it.
                 answers.extend(part.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
