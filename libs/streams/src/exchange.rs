@@ -30,8 +30,8 @@ use super::status::{Progress, StatusThread};
 use super::watchdog::ClientWatchdog;
 use super::{BeforeCommit, MessageScorer, OutgoingMessage, Stream, StreamStatus, registry, topic};
 
-/// Time after a commit in which the brokers are likely to be still writing its markers.
-const MARKERS_TIME: Duration = Duration::from_millis(5);
+/// After a commit, the brokers write its markers. That takes up to about this many times as long as the commit.
+const MARKERS_TIME_FACTOR: u32 = 3;
 /// Longest wait for the brokers to report whether they have a topic.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of messages remembered from failed attempts. Beyond this number all are forgotten, because
@@ -71,7 +71,8 @@ pub(super) struct Exchange<'a> {
     pending: Mutex<Option<(Vec<OwnedMessage>, ScoredBatch)>>,
     /// Messages that have been read but not yet scored.
     prefetched: Vec<OwnedMessage>,
-    committed_at: Instant,
+    /// The time by which the brokers have probably written the markers of the last transaction.
+    markers_due: Mutex<Instant>,
 }
 
 /// The results for a batch of messages.
@@ -145,7 +146,7 @@ impl<'a> Exchange<'a> {
             existing_topics: HashMap::new(),
             pending: Mutex::default(),
             prefetched: Vec::new(),
-            committed_at: Instant::now(),
+            markers_due: Mutex::new(Instant::now()),
         })
     }
 
@@ -313,7 +314,10 @@ impl<'a> Exchange<'a> {
         let Some(commit_thread) = &self.commit_thread else {
             self.write_with_offsets(messages, scoring_results, &offset_list(offsets)?)?;
             log()?;
-            return Ok(self.watchdog.watch(|| self.writer.commit_transaction(BROKER_TIMEOUT))?);
+            let started = Instant::now();
+            self.watchdog.watch(|| self.writer.commit_transaction(BROKER_TIMEOUT))?;
+            *self.markers_due.lock() = Instant::now() + started.elapsed() * MARKERS_TIME_FACTOR;
+            return Ok(());
         };
 
         // Without a transaction, consumers see even a partly written batch, so that is logged too.
@@ -351,7 +355,7 @@ impl<'a> Exchange<'a> {
 
         // If the last transaction has not ended on the brokers, the client repeats a write after a fixed 20 ms,
         // but the offsets after a short pause.
-        if self.committed_at.elapsed() < MARKERS_TIME {
+        if Instant::now() < *self.markers_due.lock() {
             self.watchdog.watch(send_offsets)?;
             return self.write(messages, scoring_results);
         }
@@ -366,7 +370,6 @@ impl<'a> Exchange<'a> {
     }
 
     fn note_commit(&mut self, messages: &[OwnedMessage], dead: usize, status: &mut StreamStatus) {
-        self.committed_at = Instant::now();
         status.latency_ms = age_ms(messages).max(0).cast_unsigned();
         if !self.tried.is_empty() {
             for message in messages {
