@@ -97,7 +97,7 @@ impl LabelSources {
     }
 }
 
-/// A Parquet file that one query reads once. Compression, statistics and a dictionary of the ids would only cost time.
+/// A Parquet file that one query reads once. Compression, statistics and dictionaries would only cost time.
 struct LabelFile {
     writer: ArrowWriter<File>,
     bytes_max: u64,
@@ -107,8 +107,7 @@ impl LabelFile {
     fn create(path: &Path) -> Result<Self, RowsError> {
         let properties = WriterProperties::builder()
             .set_statistics_enabled(EnabledStatistics::None)
-            .set_column_dictionary_enabled("decision".into(), false)
-            .set_column_dictionary_enabled(PREDICTED_AT.into(), false)
+            .set_dictionary_enabled(false)
             .set_max_row_group_row_count(Some(ROW_GROUP_ROWS));
         let writer = ArrowWriter::try_new(File::create(path)?, schema(), Some(properties.build()));
         Ok(Self { writer: writer.map_err(unwritable)?, bytes_max: spare_bytes(path)? })
@@ -212,5 +211,24 @@ impl<'a> Export<'a> {
             Arc::new(BooleanArray::from(is_default)),
         ];
         Ok(Some(RecordBatch::try_new(schema(), columns)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use datafusion::arrow::array::new_null_array;
+
+    use super::*;
+
+    #[test]
+    fn a_file_that_outgrows_the_disk_is_refused_with_a_remedy() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut file = LabelFile::create(&folder.path().join("labels.parquet")).unwrap();
+        file.bytes_max = 100;
+        let nulls = |field: &Arc<Field>| new_null_array(field.data_type(), ROW_GROUP_ROWS);
+        let rows = RecordBatch::try_new(schema(), schema().fields().iter().map(nulls).collect()).unwrap();
+
+        let refusal = (0..3).find_map(|_| file.write(&rows).err()).unwrap();
+        assert!(refusal.to_string().contains("limit its `predicted_at`"), "{refusal}");
     }
 }

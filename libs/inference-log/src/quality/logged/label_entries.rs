@@ -106,20 +106,34 @@ impl LabelEntries {
         self.by_key.contains_key(&key)
     }
 
-    /// Whether labels have the key, and [`Self::find`] was never called with it.
+    /// Whether labels have the key, and [`Self::find_all`] was never called with it.
     pub(super) fn is_unknown(&self, key: u64) -> bool {
         self.for_key(key).first().is_some_and(|first| !first.is_predicted.load(Relaxed))
     }
 
-    /// Picks among the labels of the key that follow the prediction within `after`.
-    pub(super) fn find(&self, key: u64, predicted_at: i64) -> LabelMatch {
-        let entries = self.for_key(key);
-        let Some(oldest) = entries.first() else { return LabelMatch::Nothing };
-        let Range { start, end } = self.following(entries, predicted_at);
-        // Reading before writing avoids cache line contention on a frequent key.
-        if !oldest.is_predicted.load(Relaxed) {
-            oldest.is_predicted.store(true, Relaxed);
+    /// Finds the label of each prediction, given its key and time. Each step runs for all of them before the next, so
+    /// that their cache misses overlap.
+    pub(super) fn find_all(&self, predictions: &[(Option<u64>, i64)]) -> Vec<Option<LabelMatch>> {
+        let by_key = Vec::from_iter(predictions.iter().map(|(key, _)| Some(self.for_key((*key)?))));
+        for oldest in by_key.iter().flatten().filter_map(|entries| entries.first()) {
+            // Reading before writing avoids cache line contention on a frequent key.
+            if !oldest.is_predicted.load(Relaxed) {
+                oldest.is_predicted.store(true, Relaxed);
+            }
         }
+        by_key
+            .into_iter()
+            .zip(predictions)
+            .map(|(entries, (_, time))| Some(self.pick(entries?, *time)))
+            .collect()
+    }
+
+    /// Picks among the labels of one key that follow the prediction within `after`.
+    fn pick(&self, entries: &[Entry], predicted_at: i64) -> LabelMatch {
+        if entries.is_empty() {
+            return LabelMatch::Nothing;
+        }
+        let Range { start, end } = self.following(entries, predicted_at);
         if let Some(first) = entries.get(start).filter(|first| first.reach.load(Relaxed) <= end as u32) {
             first.reach.fetch_max(end as u32 + 1, Relaxed);
         }
@@ -194,8 +208,8 @@ mod tests {
                     .filter(|label| label.0 == key && (time + 1..=time + AFTER).contains(&label.1));
                 let values: Vec<u32> = following.map(|label| label.2).collect();
                 let picked = if pick == Pick::First { values.first() } else { values.last() };
-                let found = match entries.find(key, time) {
-                    LabelMatch::Label { value, is_ambiguous } => Some((value, is_ambiguous)),
+                let found = match entries.find_all(&[(Some(key), time)])[0] {
+                    Some(LabelMatch::Label { value, is_ambiguous }) => Some((value, is_ambiguous)),
                     _ => None,
                 };
                 assert_eq!(found, picked.map(|value| (*value, values.iter().any(|other| other != value))));

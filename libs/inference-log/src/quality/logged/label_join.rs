@@ -189,14 +189,14 @@ impl<'a> LabelJoin<'a> {
         }
         let mut keys = keys.unwrap_or_default();
         let row_indexes = if labels.has_rows { row_indexes } else { None };
-        let find = |row: &u32| {
-            let row = *row as usize;
+        let mut key_of = |row: usize| {
             let key = keys.get_mut(row)?.as_mut()?;
             *key = row_indexes.map_or(*key, |row_indexes| with_row(*key, row_indexes.value(row)));
-            Some(labels.entries.find(*key, times[row]))
+            Some(*key)
         };
-        let label_matches = rows.iter().map(find).collect();
-        Ok((keys, label_matches))
+        let predictions =
+            Vec::from_iter(rows.iter().map(|row| (key_of(*row as usize), times[*row as usize])));
+        Ok((keys, labels.entries.find_all(&predictions)))
     }
 
     /// The label that a row is measured with, as an index into the values of `labels`.
