@@ -26,17 +26,36 @@ const OFFSETS_MAX: usize = 8;
 /// `values`, the same values as they are `written` in a text file, the `offsets` of times that are strings, and for
 /// Parquet the `dtype` of pandas. A bad row is an error. Blocking, and may be called from any thread.
 pub fn columns(path: &Path) -> Result<Value, String> {
-    let on_own_runtime = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(read(path))
-    };
-    let read = std::thread::scope(|scope| scope.spawn(on_own_runtime).join());
-    read.map_err(|_| "the reader has failed".to_owned())?.map_err(|error| error.to_string())
+    with_source(path, read).map_err(|error| error.to_string())
 }
 
-async fn read(path: &Path) -> Result<Value, RowsError> {
-    let selection = Selection { from: vec![path.display().to_string()], ..Selection::default() };
-    let source = Source::open(&selection, Arc::new(Quarantine::new(None, 0))).await?;
+/// Counts the rows without parsing their values. Blocking, and may be called from any thread.
+pub fn count_rows(path: &Path) -> Result<u64, RowsError> {
+    with_source(path, async |source, _| {
+        let mut rows = source.read(&[], &[]).await?;
+        let mut count = 0;
+        while let Some(batch) = rows.next().await {
+            count += batch?.len() as u64;
+        }
+        Ok(count)
+    })
+}
+
+fn with_source<T: Send>(
+    path: &Path,
+    read: impl AsyncFnOnce(Source, &Path) -> Result<T, RowsError> + Send,
+) -> Result<T, RowsError> {
+    let on_own_runtime = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let selection = Selection { from: vec![path.display().to_string()], ..Selection::default() };
+        let source = runtime.block_on(Source::open(&selection, Arc::new(Quarantine::new(None, 0))))?;
+        runtime.block_on(read(source, path))
+    };
+    let read = std::thread::scope(|scope| scope.spawn(on_own_runtime).join());
+    read.map_err(|_| RowsError::Refused("the reader has failed".to_owned()))?
+}
+
+async fn read(source: Source, path: &Path) -> Result<Value, RowsError> {
     let fields = source.columns();
     let names: Vec<String> = fields.iter().map(|field| field.name().clone()).collect();
     let as_texts: Vec<_> = names.iter().map(|name| UsedColumn::new(name, true)).collect();
@@ -190,10 +209,28 @@ mod tests {
         writer.write(&batch).unwrap();
         writer.close().unwrap();
 
+        assert_eq!(count_rows(&path).unwrap(), 2);
         let columns = columns(&path).unwrap();
         assert_eq!(columns[0]["dtype"], "datetime64[us, Europe/Berlin]");
         assert_eq!(columns[1]["written"], json!(["12345678901234567890.10", null]));
         assert_eq!(columns[2]["written"], json!([0.5, "-Infinity"]));
+    }
+
+    #[test]
+    fn counting_finds_the_rows_that_reading_finds() {
+        let folder = tempfile::tempdir().unwrap();
+        for (name, text) in [
+            ("sample.csv", "x;note\n1;\"two\nlines\"\n\n2;b\n3;\n"),
+            ("sample.jsonl", "{\"x\": 1}\n\n{\"x\": null}\n{\"x\": 3}\n"),
+        ] {
+            let path = folder.path().join(name);
+            std::fs::write(&path, text).unwrap();
+            assert_eq!(
+                (count_rows(&path).unwrap(), &columns(&path).unwrap()[0]["rows"]),
+                (3, &json!(3)),
+                "{name}"
+            );
+        }
     }
 
     #[test]

@@ -8,8 +8,6 @@ from collections.abc import Iterator
 
 from . import versions
 
-# The node writes it beside the model's folder, if the model has a sample.
-CONVERTED_SAMPLE = "../sample-columns.json"
 CHUNK_BYTES = 1 << 20
 
 
@@ -20,7 +18,7 @@ def fingerprint(kind: str, file: str | None) -> bytes:
     parts = [kind, sys.version, *installed(), versions.installs, versions.environment, versions.notes]
     parts += [f"{name} {digest(os.path.join(runner, name))}" for name in sorted(files_in(runner))]
     parts += [f"{name} {digest(name)}" for name in sorted(files_in("."))]
-    parts += [digest(path) for path in (file, CONVERTED_SAMPLE) if path and os.path.isfile(path)]
+    parts += [digest(file)] if file and os.path.isfile(file) else []
     return hashlib.sha256(repr(parts).encode()).digest()
 
 

@@ -22,9 +22,11 @@ use crate::{EngineContext, json_outputs, mlserver};
 /// Larger files are linked instead of copied, where linking is allowed. On a node, their copies must leave twice the
 /// disk's reserve free.
 const COPIED_BYTES_MAX: u64 = 16 << 20;
+/// Smaller copies get no space in advance, because a file whose blocks are allocated is much slower to delete.
+const ALLOCATED_BYTES_MIN: u64 = 64 << 10;
 /// Package that runs the model, as `python3 -m` finds it in the folder.
 pub(super) const RUNNER: &str = "starling_runner";
-const MODEL: &str = "model";
+pub(super) const MODEL: &str = "model";
 const TEMPORARY: &str = "tmp";
 /// The file that describes the version. A signature may be too long for a command-line argument.
 const VERSION: &str = "version.json";
@@ -159,17 +161,10 @@ impl RunFolder {
             for name in SAMPLE_TABLES.into_iter().chain(["sample.json"]) {
                 let _ = fs::remove_file(self.model().join(name));
             }
-            self.write(&format!("{MODEL}/sample.json"), sample)?;
+            write_json(&self.model().join("sample.json"), sample)?;
         }
 
-        self.write(VERSION, &version)
-    }
-
-    /// Writes a file for the runner.
-    pub(super) fn write(&self, name: &str, contents: &Value) -> Result<(), String> {
-        let file = self.path().join(name);
-        fs::write(&file, contents.to_string())
-            .map_err(|error| format!("{} cannot be written: {error}", file.display()))
+        write_json(&self.path().join(VERSION), &version)
     }
 
     /// Folder for the model's temporary files.
@@ -182,6 +177,11 @@ impl RunFolder {
         let folder = self.model();
         format!("{}/", folder.canonicalize().unwrap_or(folder).display())
     }
+}
+
+pub(super) fn write_json(file: &Path, contents: &Value) -> Result<(), String> {
+    fs::write(file, contents.to_string())
+        .map_err(|error| format!("{} cannot be written: {error}", file.display()))
 }
 
 /// Returns true if the file was linked.
@@ -220,7 +220,7 @@ fn allocate_beyond_reserve(copy: &File, path: &Path, bytes: u64) -> io::Result<b
     let margin = if bytes > COPIED_BYTES_MAX { starling_disk::reserve_of(path) } else { 0 };
     let _allocation = ALLOCATION.lock();
     let fits = bytes.saturating_add(margin) <= starling_disk::spare_bytes(path)?;
-    Ok(fits && starling_disk::allocate(copy, bytes).is_ok())
+    Ok(fits && (bytes < ALLOCATED_BYTES_MIN || starling_disk::allocate(copy, bytes).is_ok()))
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 use serde_json::json;
 
-use super::run_folder::RunFolder;
+use super::run_folder::{MODEL, write_json};
 
 /// Tables that may be the sample, in order of preference. The runner itself reads `sample.json`.
 pub const SAMPLE_TABLES: [&str; 6] =
@@ -42,21 +42,18 @@ pub(crate) fn read_table(model: &Path) -> Option<(&'static str, Result<serde_jso
 
 /// Writes the columns of the model's sample and of its training predictions for the runner, or the reason why they cannot
 /// be read.
-pub(super) fn convert(folder: &RunFolder) -> Result<(), String> {
-    let model = folder.model();
+pub(super) fn convert(run_folder: &Path) -> Result<(), String> {
+    let model = run_folder.join(MODEL);
     let sample = read_table(&model).map(|(name, read)| (name.to_owned(), read));
     let predictions = prediction_tables().find(|name| model.join(name).is_file());
     let predictions = predictions.and_then(|name| Some((name.clone(), READER.get()?(&model.join(name)))));
     for (converted, table) in [(CONVERTED, sample), (CONVERTED_PREDICTIONS, predictions)] {
-        match table {
-            None => {}
-            Some((name, Ok(columns))) => {
-                folder.write(converted, &json!({ "file": name, "columns": columns }))?
-            }
-            Some((name, Err(reason))) => {
-                folder.write(converted, &json!({ "file": name, "error": reason }))?
-            }
-        }
+        let contents = match table {
+            None => continue,
+            Some((name, Ok(columns))) => json!({ "file": name, "columns": columns }),
+            Some((name, Err(reason))) => json!({ "file": name, "error": reason }),
+        };
+        write_json(&run_folder.join(converted), &contents)?;
     }
     Ok(())
 }

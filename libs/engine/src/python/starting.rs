@@ -67,6 +67,7 @@ pub(crate) struct StartingProcess {
     pub(super) sees_gpu: bool,
     /// The folder into which the runner exports.
     folder: PathBuf,
+    needs_sample: bool,
     /// Set if the model is to be exported: a hash of its files, its `env` and the installed packages. The process has then
     /// imported no library, and waits for [`Self::load`].
     pub fingerprint: Option<Vec<u8>>,
@@ -95,8 +96,9 @@ impl StartingProcess {
         };
         let folder = RunFolder::make(path, rule, runtime.registered().is_some())?;
         folder.describe_version(path, runtime, settings)?;
-        if form != PythonModelFormat::Code {
-            sample_file::convert(&folder)?;
+        let needs_sample = form != PythonModelFormat::Code;
+        if needs_sample && !instructions.exports_plan {
+            sample_file::convert(folder.path())?;
         }
         let model_variables = settings.env.read()?;
         let mut command = command(settings, &form, &folder, options, instructions);
@@ -125,6 +127,7 @@ impl StartingProcess {
             exceptions,
             sees_gpu: options.device.is_gpu(),
             folder: folder_path,
+            needs_sample,
             fingerprint: None,
         };
 
@@ -144,6 +147,10 @@ impl StartingProcess {
     /// Waits until the model is loaded. Returns its plan too, if an export was tried. Blocks for seconds or longer.
     pub(crate) fn load(mut self) -> Result<(PythonSession, Option<ExportResult>), OpenError> {
         if self.fingerprint.is_some() {
+            // A model that is found in the plan cache never gets here, so its sample is not read.
+            if self.needs_sample {
+                sample_file::convert(&self.folder)?;
+            }
             // An empty frame tells the waiting process to continue. If it has ended, the next read reports the reason.
             let _ = self.socket.get_mut().write_all(&wire::run_frame(&[], &RunExtras::default()));
         }

@@ -102,10 +102,12 @@ class OutsideFiles:
 
         found = {}
         for top in (self.root, home.SUBSTITUTE):
-            for path in (os.path.join(folder, name) for folder, _, names in os.walk(top) for name in names):
-                with contextlib.suppress(OSError):
-                    if (status := os.lstat(path)).st_size and not LIBRARY_FOLDER.search(path.removeprefix(top)):
-                        found[path] = (status.st_size, status.st_mtime_ns)
+            for folder, folders, names in os.walk(top):
+                folders[:] = [name for name in folders if not LIBRARY_FOLDER.search(f"{name}/")]
+                for path in (f"{folder}/{name}" for name in names):
+                    with contextlib.suppress(OSError):
+                        if (status := os.lstat(path)).st_size:
+                            found[path] = (status.st_size, status.st_mtime_ns)
         return found
 
     def report(self, modules: dict[str, str]) -> None:

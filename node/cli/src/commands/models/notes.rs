@@ -157,7 +157,7 @@ fn json_rows(path: &Path) -> Option<u64> {
 
 #[cfg(feature = "tables")]
 fn table_rows(path: &Path) -> Option<u64> {
-    starling_rows::sample::columns(path).ok()?.pointer("/0/rows")?.as_u64()
+    starling_rows::sample::count_rows(path).ok()
 }
 
 #[cfg(not(feature = "tables"))]
