@@ -24,6 +24,7 @@ from onnx_file import identity
 from sklearn.impute import SimpleImputer
 from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import StandardScaler
 
 from node import BINARY, Node, eventually, listed
 
@@ -257,6 +258,29 @@ class Notes(ReleaseTest):
 
 
 @pytest.mark.long
+class LostSteps(ReleaseTest):
+    imported = ("pandas", "sklearn.linear_model", "sklearn.preprocessing")
+
+    @pytest.mark.long
+    def test_a_release_names_the_scaler_and_the_threshold_again(self):
+        node = self.start()
+        rows = numpy.random.default_rng(0).normal(50, 10, (200, 2))
+        scaler = StandardScaler().fit(rows)
+        old, new = (LogisticRegression(C=c).fit(scaler.transform(rows), rows[:, 0] > 50) for c in (1, 0.5))
+        for name, saved in {"scaler": scaler, "old": old, "new": new}.items():
+            joblib.dump(saved, self.folder / f"{name}.pkl")
+        scaler_file, old_file, new_file = (self.folder / f"{name}.pkl" for name in ("scaler", "old", "new"))
+        node.run("model", "push", "m", scaler_file, old_file, "threshold=0.3")
+
+        self.assert_ends(node.attempt("release", "m", new_file), 5, "has the steps scaler.pkl, old.pkl")
+        self.assert_ends(node.attempt("release", "m", scaler_file, new_file), 5, "`threshold=0.3`")
+        self.assertEqual(len(self.versions(node)), 1)
+        node.run("release", "m", new_file, "--default-settings", "--dry-run")
+        node.run("release", "m", scaler_file, new_file, "threshold=0.3")
+        answer = json.loads(node.post("/v1/models/m/versions/v2:predict", [[49, 50]])[2])[0]
+        numpy.testing.assert_allclose(answer["probabilities"], new.predict_proba(scaler.transform([[49, 50]]))[0], 1e-5)
+
+
 class FinishedRollouts(ReleaseTest):
     def test_the_manifest_still_applies_without_the_quality_settings_and_versions_that_it_needed(self):
         node = self.start()

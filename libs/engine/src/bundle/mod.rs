@@ -59,7 +59,7 @@ pub(crate) use python_files::{FolderKind, python_files};
 pub use python_form::{ENTRY_OPTION, has_entry, has_saved_model, needs_entry};
 pub(crate) use python_form::{Library, PythonModelFormat};
 pub(crate) use safetensors::SafeTensors;
-pub use steps::{STEPS_OPTION, is_keyword_step, split_step, step_kind};
+pub use steps::{STEPS_OPTION, THRESHOLD_STEP, is_keyword_step, split_step, step_kind};
 pub(crate) use text_files::{
     ADAPTER_CONFIG, ADDED_TOKENS, CONFIG, MODULES, OPTIONS, PIPELINE_CONFIG, SETFIT_FILES, SPECIAL_TOKENS,
     TOKENIZER, TOKENIZER_CONFIG, TRANSFORMER_CONFIG, TextFiles, VOCABULARY, WEIGHTS,

@@ -16,7 +16,7 @@ pub const STEPS_OPTION: &str = "steps";
 /// Steps without a file, which specify the matrix format that the next step was trained on.
 const MATRIX_FORMAT_STEPS: [&str; 2] = ["dense", "sparse"];
 /// Begins the step that turns a score into a label.
-const THRESHOLD: &str = "threshold=";
+pub const THRESHOLD_STEP: &str = "threshold=";
 const STEPS_MAX: usize = 64;
 /// Maximum number of files that [`missing_steps_error`] lists.
 const LISTED_MAX: usize = 12;
@@ -64,7 +64,7 @@ pub fn step_kind(path: &Path) -> Result<Option<ModelKind>, BundleError> {
 
 /// Whether the step needs no file.
 pub fn is_keyword_step(step: &str) -> bool {
-    MATRIX_FORMAT_STEPS.contains(&step) || step.starts_with(THRESHOLD)
+    MATRIX_FORMAT_STEPS.contains(&step) || step.starts_with(THRESHOLD_STEP)
 }
 
 /// Splits `FILE#KEY` or `FILE@COLUMNS` before the separator. A file name may itself contain `#` or `@`, so prefixes

@@ -13,14 +13,14 @@ use starling_api::version_settings::model_files::ModelFiles;
 use starling_api::version_settings::option_keys::{Inheritance, OptionKey, inheritance_of};
 use starling_api::version_settings::{self, LiveOptions, VersionSpec, picked_classes};
 use starling_connectors::sources::identity::is_unmodified;
-use starling_engine::SAMPLE_TABLES;
 use starling_engine::bundle::{ModelKind, has_saved_model, is_bundle};
 use starling_engine::outputs::output_classes;
+use starling_engine::{SAMPLE_TABLES, prediction_tables};
 use starling_proto::admin::{InspectVersionResponse, Version, VersionSettings};
 use tempfile::TempDir;
 use tonic::{Code, Status};
 
-use super::ReleaseArgs;
+use super::{ReleaseArgs, lost_steps};
 use crate::commands::models::{compile, model, pull};
 use crate::packing::artifact::{DeclaredKind, LocalArtifact, class_with_sample};
 use crate::packing::local_archive::LocalArchive;
@@ -130,6 +130,9 @@ impl Candidate {
         }
 
         let artifact = builder.artifact(&inherited_files)?;
+        if let Some(live_files) = &live_files {
+            builder.check_steps(live_files, &artifact)?;
+        }
         let mut unknown =
             live_files.iter().flat_map(|files| facts::unknown_keys(&files.options)).collect::<Vec<_>>();
         if !unknown.is_empty() && !args.default_settings {
@@ -218,6 +221,22 @@ impl CandidateBuilder<'_> {
             LiveOptions::read(&live_file, own_file_wins).map_err(comparison_error)?
         };
         Ok((files, InheritedFiles { sample, options }))
+    }
+
+    fn check_steps(&self, live: &ModelFiles, artifact: &LocalArtifact) -> Result<(), CliError> {
+        let live_steps = lost_steps::steps_in(&live.options);
+        // A compiled file contains its steps, and code applies its own.
+        let has = |name: &str| self.copy.path.join(name).is_file();
+        let hides_steps = self.args.compile || has("model.py") || has("MLmodel");
+        if live_steps.is_empty() || hides_steps || self.args.default_settings {
+            return Ok(());
+        }
+
+        let own = self.files_of(artifact)?;
+        let is_checked =
+            self.version.sample_predictions.is_some() || prediction_tables().any(|name| has(&name));
+        let refusal = lost_steps::refusal(&live_steps, &lost_steps::steps_in(&own.options), is_checked);
+        refusal.map_or(Ok(()), |reason| Err(Status::failed_precondition(reason).into()))
     }
 
     /// Removes the inherited options that do not apply to the new file. There are two kinds: "settings" apply to

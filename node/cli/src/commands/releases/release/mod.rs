@@ -4,6 +4,7 @@
 //! The candidate is the model to release. A version's `standing` says how it lost its traffic, such as by a rollback.
 
 mod candidate;
+mod lost_steps;
 mod plan;
 
 use std::path::{Path, PathBuf};
