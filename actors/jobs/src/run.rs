@@ -29,9 +29,9 @@ pub(super) const FIRST_BAD_ROWS_MAX: usize = 3;
 pub const CANCELLED_SUFFIX: &str = " cancelled it";
 /// Prefix of [`Run::reason`] for a period that the schedule has skipped. Such a period is stored as a cancelled run.
 pub(super) const SKIPPED: &str = "it was skipped";
-/// Begins the warning of a run that fills a matrix in the order of its table, as the job's runs did before that was refused.
-pub const TABLE_ORDER_WARNING: &str =
-    "its columns feed a matrix in the order of the table, which the next release refuses";
+/// Begins the warning of a run that reads columns which no name has chosen, as the job's runs did before that was refused.
+pub const GUESSED_COLUMNS_WARNING: &str =
+    "no names decide which columns feed the model, which the next release refuses";
 /// Name of the detail that holds a [`StartedStream`].
 const STARTED_STREAM_DETAIL: &str = "begun";
 

@@ -18,7 +18,7 @@ use starling_resources::signals::{ClusterView, Monitored, ObjectRef, Probe, Read
 use super::controller::{knows_locations, worker_nodes};
 use super::protocol::StreamReport;
 use super::run::{
-    Partition, Run, RunStage, StoredRun, TABLE_ORDER_WARNING, active_run, last_scored_run, runs_of,
+    GUESSED_COLUMNS_WARNING, Partition, Run, RunStage, StoredRun, active_run, last_scored_run, runs_of,
 };
 use super::scheduler::{WorkerNode, access_problem, current_model};
 use super::{Job, cron, periods, progress};
@@ -104,7 +104,7 @@ fn retrying_jobs(cluster: &ClusterView<'_>) -> Vec<Reading> {
 fn jobs_without_map(cluster: &ClusterView<'_>) -> Vec<Reading> {
     let relies_on_order = |job: &Arc<Resource>| {
         let run = last_scored_run(job).filter(|run| run.revision == job.revision.get())?;
-        run.warning.contains(TABLE_ORDER_WARNING).then(|| Reading::fact(subject(job), run.warning))
+        run.warning.contains(GUESSED_COLUMNS_WARNING).then(|| Reading::fact(subject(job), run.warning))
     };
     all_of::<Job>(cluster.state).filter_map(relies_on_order).collect()
 }

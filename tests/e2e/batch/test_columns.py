@@ -83,6 +83,13 @@ class Features(unittest.TestCase):
         self.assertEqual(rows("row", "f0,f1,f2\n1,2,3\n")[0][0]["y"], [1, 2, 3])
         run("row", "f1,f0,f2\n2,1,3\n", code=2)
 
+    def test_no_other_column_takes_the_place_of_the_only_input(self):
+        for model, table in [("fee", "customer id,town\n7,Bonn\n"), ("note", "customer id,stars\nc7,3\n")]:
+            _, remarks = run(model, table, code=2)
+            self.assertIn(f"no column is called '{model}'", remarks)
+            run(model, table, *shlex.split(remarks.rpartition(" add ")[2]))
+        self.assertEqual(rows("fee", "amount\n2\n")[0], [{"amount": 2, "y": 2}])
+
     def test_a_file_without_a_feature_is_named(self):
         (folder / "months").mkdir()
         (folder / "months/1.csv").write_text("id,fee\n1,2\n")

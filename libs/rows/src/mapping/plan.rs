@@ -9,7 +9,7 @@ use starling_strings::list_first;
 use starling_tensors::missing::{SENT_INPUT, Substitute};
 use starling_tensors::names::NameIndex;
 
-use super::TableOrder;
+use super::ColumnGuess;
 use crate::RowsError;
 use crate::column::{ColumnTraits, holds_images, is_only_declared};
 use crate::model::{ColumnSpec, Element};
@@ -159,18 +159,18 @@ enum Kind {
 
 /// Finds a column for each input, and decides which columns are copied to the output.
 pub fn plan(all: &[FieldRef], inputs: &[ColumnSpec], options: &MapOptions) -> Result<Mapping, RowsError> {
-    match plan_in_any_order(all, inputs, options)? {
+    match plan_with_guess(all, inputs, options)? {
         (mapping, None) => Ok(mapping),
-        (_, Some(order)) => Err(order.refusal()),
+        (_, Some(guess)) => Err(guess.refusal()),
     }
 }
 
-/// Like [`plan`], but fills a matrix in the order of the table if no names decide, and reports that.
-pub fn plan_in_any_order(
+/// Like [`plan`], but takes the remaining columns if no names decide, and reports that.
+pub fn plan_with_guess(
     all: &[FieldRef],
     inputs: &[ColumnSpec],
     options: &MapOptions,
-) -> Result<(Mapping, Option<TableOrder>), RowsError> {
+) -> Result<(Mapping, Option<ColumnGuess>), RowsError> {
     let columns = &Vec::from_iter(all.iter().filter(|column| !is_only_declared(column)).cloned());
     let names = Names::new(columns.iter().map(|column| column.name().as_str()));
     let input_names = Names::new(inputs.iter().map(|spec| spec.name.as_str()));
@@ -225,7 +225,7 @@ pub fn plan_in_any_order(
     let has_one_required_input = inputs.iter().filter(|input| !input.optional).count() == 1;
 
     // `--map` and matching names come first. A model's only required input may then take the remaining columns.
-    let mut table_order = None;
+    let mut guess = None;
     match missing[..] {
         [] => {}
         [index] if has_one_required_input => {
@@ -238,7 +238,7 @@ pub fn plan_in_any_order(
                 columns.iter().filter(|column| !used.contains(column.name()) && !is_row_label(column.name()));
             let free: Vec<&FieldRef> = free.collect();
             let feed = feed_from_remaining_columns(&inputs[index], &free)?;
-            table_order = TableOrder::new(&inputs[index], &feed);
+            guess = ColumnGuess::new(&inputs[index], &feed, free.len() > 1);
             feeds[index] = Some(feed);
         }
         _ => {
@@ -262,7 +262,7 @@ pub fn plan_in_any_order(
         require_readable(feed.columns().iter().filter_map(|name| columns.get(names.find(name)?)), input)?;
     }
 
-    Ok((Mapping { feeds, kept, keeps_all: options.keep.is_none() }, table_order))
+    Ok((Mapping { feeds, kept, keeps_all: options.keep.is_none() }, guess))
 }
 
 /// Names that are searched many times, by the rule of [`similar_names`].
@@ -601,7 +601,7 @@ mod tests {
         let keep = MapOptions { keep: Some(names(&["CUSTOMER_ID", "customer_id"])), ..MapOptions::default() };
         let refused = plan(&customers(), &matrix, &keep).unwrap_err().to_string();
         assert!(refused.ends_with("add --map 'Tenure,Monthly Charges=X'"), "{refused}");
-        let (mapping, order) = plan_in_any_order(&customers(), &matrix, &keep).unwrap();
+        let (mapping, order) = plan_with_guess(&customers(), &matrix, &keep).unwrap();
         assert!(order.unwrap().advice_for_job().contains(r#"`map: {"X":["Tenure","Monthly Charges"]}`"#));
         assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["Tenure", "Monthly Charges"]))]);
         assert_eq!(mapping.kept, ["customer_id"]);
@@ -619,7 +619,7 @@ mod tests {
         let table = columns(&[("a", DataType::Int64), ("b", DataType::Float64), (label, DataType::Int64)]);
         for width in [2, -1] {
             let matrix = [input("X", Element::Fp32, &[-1, width])];
-            let (mapping, _) = plan_in_any_order(&table, &matrix, &MapOptions::default()).unwrap();
+            let (mapping, _) = plan_with_guess(&table, &matrix, &MapOptions::default()).unwrap();
             assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["a", "b"]))]);
         }
         let maps = vec![(names(&[label]), "X".to_owned())];
@@ -642,7 +642,7 @@ mod tests {
         let expected = "there are 2 of numbers: id, a; these may be numbers or not: b ('?'). Name the features in the order of the training, such as --map a,b=X";
         assert!(refused.ends_with(expected), "{refused}");
         let keep = MapOptions { keep: Some(names(&["id"])), ..MapOptions::default() };
-        let (mapping, _) = plan_in_any_order(&table, &matrix, &keep).unwrap();
+        let (mapping, _) = plan_with_guess(&table, &matrix, &keep).unwrap();
         assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["a", "b"]))]);
     }
 
@@ -650,7 +650,7 @@ mod tests {
     fn a_column_called_like_a_matrix_does_not_fill_it() {
         let matrix = [input("X", Element::Fp32, &[-1, 2])];
         let table = columns(&[("x", DataType::Int64), ("y", DataType::Int64)]);
-        let (mapping, _) = plan_in_any_order(&table, &matrix, &MapOptions::default()).unwrap();
+        let (mapping, _) = plan_with_guess(&table, &matrix, &MapOptions::default()).unwrap();
         assert_eq!(mapping.feeds, [InputColumns::Columns(names(&["x", "y"]))]);
     }
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use starling_jobs::protocol::WorkError::Permanent;
 use starling_jobs::protocol::{EncodedPlan, TaskOutput, WorkerRequest};
-use starling_jobs::run::TABLE_ORDER_WARNING;
+use starling_jobs::run::GUESSED_COLUMNS_WARNING;
 use starling_jobs::{Job, Write};
 use starling_reason::Reason;
 use starling_rows::RowsError;
-use starling_rows::mapping::TableOrder;
+use starling_rows::mapping::ColumnGuess;
 use starling_rows::sink::{
     self, FilesRead, KeptColumns, OutputSelection, OutputTypes, RunKey, SinkTarget, TypeChoice,
 };
@@ -148,20 +148,17 @@ impl BatchJob {
     }
 }
 
-/// Refuses to fill a matrix in the order of the table, unless the job's newest successful run has read the same
+/// Refuses columns that no name has chosen, unless the job's newest successful run has read the same
 /// columns. Such a job is older than this check, and gets a warning.
-pub(super) fn check_order(
-    order: Option<&TableOrder>,
+pub(super) fn check_guess(
+    guess: Option<&ColumnGuess>,
     fed: &str,
     request: &WorkerRequest,
 ) -> Result<Option<Reason>, Failure> {
-    let Some(order) = order else { return Ok(None) };
-    let advice = order.advice_for_job();
+    let Some(guess) = guess else { return Ok(None) };
+    let advice = guess.advice_for_job();
     if request.fed_before.as_deref() == Some(fed) {
-        return Ok(Some(format!("{TABLE_ORDER_WARNING}; {advice}").into()));
+        return Ok(Some(format!("{GUESSED_COLUMNS_WARNING}; {advice}").into()));
     }
-    let input = order.input_name();
-    Err(Failure(Permanent(format!(
-        "cannot determine in which order the columns feed the input '{input}'; {advice}"
-    ))))
+    Err(Failure(Permanent(format!("{}; {advice}", guess.description()))))
 }

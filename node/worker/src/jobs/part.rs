@@ -7,13 +7,13 @@ use starling_connectors::lookups::LookedUpColumns;
 use starling_jobs::protocol::{RowRange, ScoreTask, TaskOutput, WorkerEvent, WorkerRequest};
 use starling_jobs::run::UnknownCategories;
 use starling_rows::RowsError;
-use starling_rows::mapping::TableOrder;
+use starling_rows::mapping::ColumnGuess;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::{BatchHook, RowReceiver, quarantine_all, score};
 use starling_rows::sink::{self, OutputLayout, OutputTypes, StagedSink};
 use starling_rows::source::{Plan, RecordBatch, Source};
 
-use super::batch_job::{BatchJob, PROGRESS_EVERY, check_order};
+use super::batch_job::{BatchJob, PROGRESS_EVERY, check_guess};
 use super::failure::Failure;
 use crate::emit;
 use crate::job_log::JobLog;
@@ -45,13 +45,12 @@ pub(super) async fn score_part(
         Source::open_part(plan, part, from..end, &selection, Arc::clone(&unreadable_lines)).await
     };
     let mut source = open(from).await?;
-    let (mut scorer, table_order) =
-        pipeline.scorer_in_any_order(&source, &LookedUpColumns::default(), &quarantine)?;
+    let (mut scorer, guess) =
+        pipeline.scorer_with_guess(&source, &LookedUpColumns::default(), &quarantine)?;
     let inputs = pipeline.model.inputs();
 
     let mapping = &scorer.mapping;
-    let (types, warning) =
-        part_types(request, batch, plan, &source, &mapping.kept, table_order.as_ref()).await?;
+    let (types, warning) = part_types(request, batch, plan, &source, &mapping.kept, guess.as_ref()).await?;
 
     let log = match (request.log.clone(), &request.signature) {
         (Some(log), Some(signature)) => {
@@ -106,15 +105,15 @@ async fn part_types(
     plan: &Plan,
     source: &Source,
     kept: &[String],
-    table_order: Option<&TableOrder>,
+    guess: Option<&ColumnGuess>,
 ) -> Result<(Arc<OutputTypes>, String), Failure> {
     match plan.target.as_ref().and_then(|target| target.types.clone()) {
         Some(types) => Ok((Arc::new(types), String::new())),
         None if plan.reads_database() => {
             // A database's columns are not known when the run is planned, so its runs store no `fed`.
-            let order_warning = check_order(table_order, "", request)?;
+            let guess_warning = check_guess(guess, "", request)?;
             let (types, mut warnings) = batch.choose_types(source, kept).await?.finish();
-            warnings.splice(..0, order_warning);
+            warnings.splice(..0, guess_warning);
             Ok((types, batch.stored_warning(&warnings)))
         }
         None => Ok((Arc::new(OutputTypes::float_widths(&batch.target).await?), String::new())),

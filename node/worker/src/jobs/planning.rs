@@ -13,7 +13,7 @@ use starling_rows::sink::{self, OutputLayout, OutputTypes};
 use starling_rows::source::{Plan, Planner, RecordBatch, Selection};
 use starling_rows::{RowsError, database, storage};
 
-use super::batch_job::{BatchJob, PROGRESS_EVERY, check_order};
+use super::batch_job::{BatchJob, PROGRESS_EVERY, check_guess};
 use super::failure::Failure;
 use crate::emit;
 use crate::scoring::pipeline::{Pipeline, threads};
@@ -77,9 +77,9 @@ pub(super) async fn plan_run(
     // Mistakes in the mapping show here already, because all parts have the columns of the plan.
     let discarded = Arc::new(Quarantine::new(None, u64::MAX));
     let source = planner.open(&selection).await?.with_losses(losses);
-    let (scorer, table_order) = pipeline.scorer_in_any_order(&source, &request.looked_up, &discarded)?;
+    let (scorer, guess) = pipeline.scorer_with_guess(&source, &request.looked_up, &discarded)?;
     let fed = scorer.mapping.describe_without_values(pipeline.model.inputs(), &pipeline.options);
-    let order_warning = check_order(table_order.as_ref(), &fed, request)?;
+    let guess_warning = check_guess(guess.as_ref(), &fed, request)?;
     batch.target.fit_to(planner.open(&selection).await?, &scorer.mapping.kept).await?;
 
     let mut choice = batch.choose_types(&source, &scorer.mapping.kept).await?;
@@ -87,7 +87,7 @@ pub(super) async fn plan_run(
         choice.verify(source, heartbeat()).await?;
     }
     let (types, mut warnings) = choice.finish();
-    warnings.splice(..0, order_warning);
+    warnings.splice(..0, guess_warning);
 
     if earlier_files.is_incomplete {
         warnings.insert(0, "the folders of other dates cannot be listed, so `onlyNew` may score their files again; allow listing them".into());
@@ -152,7 +152,7 @@ async fn calibrate(
         let selection = Selection { limit: Some(rows), ..selection.clone() };
         let source = planner.open(&selection).await?;
         let discarded = Arc::new(Quarantine::new(None, u64::MAX));
-        let (scorer, _) = pipeline.scorer_in_any_order(&source, &LookedUpColumns::default(), &discarded)?;
+        let (scorer, _) = pipeline.scorer_with_guess(&source, &LookedUpColumns::default(), &discarded)?;
         let started = Instant::now();
         let mut calibration = Calibration::default();
         score(source.with_types(Arc::clone(types)), scorer, threads(), &mut calibration).await?;

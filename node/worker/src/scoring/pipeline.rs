@@ -5,7 +5,7 @@ use std::sync::Arc;
 use starling_connectors::lookups::LookedUpColumns;
 use starling_jobs::{Format, Write};
 use starling_rows::RowsError;
-use starling_rows::mapping::{MapOptions, TableOrder, plan};
+use starling_rows::mapping::{ColumnGuess, MapOptions, plan};
 use starling_rows::model::RowModel;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::scoring::RowScorer;
@@ -35,29 +35,29 @@ impl Pipeline {
         looked_up: &LookedUpColumns,
         quarantine: &Arc<Quarantine>,
     ) -> Result<RowScorer, RowsError> {
-        match self.scorer_in_any_order(source, looked_up, quarantine)? {
+        match self.scorer_with_guess(source, looked_up, quarantine)? {
             (scorer, None) => Ok(scorer),
-            (_, Some(order)) => Err(order.refusal()),
+            (_, Some(guess)) => Err(guess.refusal()),
         }
     }
 
-    /// Like [`Self::scorer`]; see [`plan::plan_in_any_order`].
-    pub(crate) fn scorer_in_any_order(
+    /// Like [`Self::scorer`]; see [`plan::plan_with_guess`].
+    pub(crate) fn scorer_with_guess(
         &self,
         source: &Source,
         looked_up: &LookedUpColumns,
         quarantine: &Arc<Quarantine>,
-    ) -> Result<(RowScorer, Option<TableOrder>), RowsError> {
+    ) -> Result<(RowScorer, Option<ColumnGuess>), RowsError> {
         let columns = source.columns();
         let inputs = self.model.inputs();
         let names = columns.iter().map(|column| column.name());
         if let Some(advice) = looked_up::advice(looked_up, names, inputs, &self.options) {
             return Err(RowsError::Refused(advice));
         }
-        let (mapping, table_order) = plan::plan_in_any_order(&columns, inputs, &self.options)?;
+        let (mapping, guess) = plan::plan_with_guess(&columns, inputs, &self.options)?;
         let model = Arc::clone(&self.model);
         let quarantine = Arc::clone(quarantine);
-        Ok((RowScorer { model, mapping, quarantine, watch: None, log: None }, table_order))
+        Ok((RowScorer { model, mapping, quarantine, watch: None, log: None }, guess))
     }
 }
 

@@ -1,6 +1,8 @@
-//! Detects a matrix that would be filled in the order of a table's columns, which nothing shows to be the model's order.
+//! Detects columns that would feed an input although no name says so: a matrix in the order of the table, or a column
+//! in the place of one that the table lacks.
 
 use starling_strings::shell_word;
+use starling_tensors::table_cells::row_axes;
 
 use super::plan::{InputColumns, listed, similar_names};
 use crate::RowsError;
@@ -9,27 +11,62 @@ use crate::model::{ColumnSpec, Element};
 /// Above this number of columns, the `map` of a job is too long for a stored message.
 const MAPPED_IN_MESSAGE_MAX: usize = 40;
 
-/// Columns that would fill a matrix in the order of their table.
+/// Names of inputs that say nothing about their column. So does any name with `input` in it, such as `float_input`.
+const GENERIC_NAMES: [&str; 12] = [
+    "",
+    "x",
+    "args",
+    "data",
+    "features",
+    "rows",
+    "instances",
+    "tensor",
+    "text",
+    "texts",
+    "sentences",
+    "documents",
+];
+
+/// Columns that would feed an input only because they remain.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TableOrder {
+pub struct ColumnGuess {
     input: ColumnSpec,
     columns: Vec<String>,
 }
 
-impl TableOrder {
-    /// `None` for a single column, and for columns whose names are only their positions.
-    pub(super) fn new(input: &ColumnSpec, feed: &InputColumns) -> Option<Self> {
-        let InputColumns::Columns(columns) = feed else { return None };
+impl ColumnGuess {
+    /// `None` for columns whose names are only their positions, and for a single column that is the only one of its
+    /// table or feeds an input without a meaningful name. `has_others` is whether further columns remain.
+    pub(super) fn new(input: &ColumnSpec, feed: &InputColumns, has_others: bool) -> Option<Self> {
+        let InputColumns::Columns(columns) = feed else {
+            let is_scalar = row_axes(&input.shape).iter().all(|length| *length == 1);
+            let is_guess = has_others && is_scalar && !is_generic(feature_name(input));
+            return is_guess.then(|| Self { input: input.clone(), columns: feed.columns().to_vec() });
+        };
         let is_feature =
             |name: &String| similar_names(name, input.column_names.iter().map(String::as_str)).is_some();
         let is_positional = are_positions(columns) && !columns.iter().any(is_feature);
         (!is_positional).then(|| Self { input: input.clone(), columns: columns.clone() })
     }
 
+    /// The problem, without any name from the table.
+    pub fn description(&self) -> String {
+        match self.columns[..] {
+            [_] => format!("no column is called '{}', which the model reads", feature_name(&self.input)),
+            _ => format!("cannot determine in which order the columns feed the input '{}'", self.input.name),
+        }
+    }
+
     /// The error of a command.
     pub fn refusal(&self) -> RowsError {
-        let name = &self.input.name;
-        let description = format!("cannot determine in which order the columns feed the input '{name}'");
+        let description = self.description();
+        let map = format!("{}={}", self.columns.join(","), self.input.name);
+        let map = shell_word(&map);
+        if let [column] = &self.columns[..] {
+            let advice = format!("{description}. If '{column}' has those values, add --map {map}");
+            return RowsError::quoting(&description, advice);
+        }
+
         let cause = if self.input.column_names.is_empty() {
             "the model does not name its features, as `--columns` at the push would".to_owned()
         } else {
@@ -38,8 +75,6 @@ impl TableOrder {
                 listed(self.input.column_names.iter().map(String::as_str))
             )
         };
-        let map = format!("{}={name}", self.columns.join(","));
-        let map = shell_word(&map);
         RowsError::quoting(
             &description,
             format!(
@@ -51,16 +86,25 @@ impl TableOrder {
     /// What to add to a job. The names of text columns may be the data of a file without a header, so it has none.
     pub fn advice_for_job(&self) -> String {
         if self.columns.len() > MAPPED_IN_MESSAGE_MAX || self.input.element == Element::Bytes {
-            return "list them in the job's `map`; `starling run --dry-run` prints the table's columns"
+            return "name the columns in the job's `map`; `starling run --dry-run` prints the table's columns"
                 .to_owned();
         }
         let map = serde_json::json!({ &self.input.name: self.columns });
-        format!("if the table has them in the order of the training, add `map: {map}` to the job")
+        match &self.columns[..] {
+            [column] => format!("if '{column}' has those values, add `map: {map}` to the job"),
+            _ => format!("if the table has them in the order of the training, add `map: {map}` to the job"),
+        }
     }
+}
 
-    pub fn input_name(&self) -> &str {
-        &self.input.name
-    }
+/// What the model calls the value of an input that takes one.
+fn feature_name(input: &ColumnSpec) -> &str {
+    input.column_names.first().unwrap_or(&input.name)
+}
+
+fn is_generic(name: &str) -> bool {
+    let name = name.to_lowercase();
+    name.contains("input") || GENERIC_NAMES.contains(&name.trim_matches(|sign: char| !sign.is_alphabetic()))
 }
 
 /// Whether the names are one stem with consecutive numbers, such as `0,1,2` or `f1,f2`.
