@@ -107,7 +107,7 @@ pub struct ClusterNodeConfig {
     pub tls: PeerTls,
     /// A backup for an empty data directory, which becomes a new cluster of one.
     pub restore: Option<PathBuf>,
-    /// If `None`, a backup that has a job is refused.
+    /// If `None`, a backup that has a job, an automation or a contact is refused.
     pub restore_as: Option<RestoreAs>,
 }
 

@@ -172,26 +172,30 @@ fn unpack(
         }
         // The state is the first file of a backup, so a refusal leaves no model file behind.
         if name == SNAPSHOT_NAME && restore_as.is_none() {
-            require_no_jobs(folder)?;
+            require_nothing_of_original(folder)?;
         }
         has_end_marker |= name == END_NAME;
     }
     if has_end_marker { Ok(()) } else { Err(io::Error::other("it is truncated: take another backup")) }
 }
 
-/// If the state in `folder` has a job, deletes the folder and fails. Blocks.
-fn require_no_jobs(folder: &Path) -> io::Result<()> {
+/// If the state in `folder` has a resource that acts for the original cluster, deletes the folder and fails. Blocks.
+fn require_nothing_of_original(folder: &Path) -> io::Result<()> {
     // An unreadable state is reported later, when it is known whether the backup is truncated.
     let Ok(snapshot) = Snapshot::read(&folder.join(SNAPSHOT_NAME)) else { return Ok(()) };
-    let jobs = match keys_of_kind(&snapshot.state, JOB_KIND).len() {
-        0 => return Ok(()),
-        1 => "1 job".to_owned(),
-        count => format!("{count} jobs"),
+    let counted = |kind: &str| match keys_of_kind(&snapshot.state, kind).len() {
+        0 => None,
+        1 => Some(format!("1 {}", kind.to_lowercase())),
+        count => Some(format!("{count} {}s", kind.to_lowercase())),
     };
+    let found = Vec::from_iter(KINDS_OF_ORIGINAL.into_iter().filter_map(counted)).join(", ");
+    if found.is_empty() {
+        return Ok(());
+    }
 
     fs::remove_dir_all(folder)?;
     Err(io::Error::other(format!(
-        "nothing was restored: the backup has {jobs}, which would take the original cluster's messages and write its outputs.\n\
+        "nothing was restored: the backup has {found}, which would run or send in the name of the original cluster.\n\
          If that cluster is gone, add --restore-as replacement. If it still runs, add --restore-as copy."
     )))
 }

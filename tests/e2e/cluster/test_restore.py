@@ -119,6 +119,18 @@ class Restore(unittest.TestCase):
             node.end()
 
     @pytest.mark.long
+    def test_a_backup_with_an_automation_and_no_job_needs_the_choice_too(self):
+        original = self.start()
+        retrain = {"when": {"schedule": "0 3 * * 1"}, "do": {"webhook": {"url": {"env": "RETRAIN"}}}}
+        original.apply("Automation", "retrain", retrain)
+        original.run("cluster", "backup", self.backup)
+
+        data = self.folder / "staging/data"
+        self.assertIn("the backup has 1 automation,", self.refusal(data))
+        staging = self.start("--restore", self.backup, "--restore-as", "copy", data=data)
+        self.assertNotIn("retrain", staging.run("get", "automations", "-o", "name"))
+
+    @pytest.mark.long
     def test_two_restores_of_one_backup_share_a_record_place_and_lose_no_row(self):
         original = self.start()
         self.serve(original)

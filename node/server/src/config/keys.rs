@@ -125,7 +125,7 @@ pub(crate) const KEYS: &[ConfigKey] = &[
     key(CLUSTER, "restore", Field::OptionalPath(|s| &mut s.restore), "",
         "Start a new cluster from this file, written by `starling cluster backup`. Ignored if `data_dir` already belongs to a cluster member."),
     key(CLUSTER, "restore_as", Field::Choice(&["replacement", "copy"], |s| &mut s.restore_as), "",
-        "Required with `restore` if the backup has jobs. Use `replacement` if the original cluster is gone, so that its jobs continue. Use `copy` if it still runs, which deletes the jobs, automations and contacts."),
+        "Required with `restore` if the backup has jobs, automations or contacts. Use `replacement` if the original cluster is gone, so that they continue. Use `copy` if it still runs, which deletes them."),
     key(CLUSTER, "labels", Field::Map(|s| &mut s.labels), "",
         "Labels that describe the node, such as zone=a. A node with GPUs adds `starling/gpus` with their number."),
     key(CLUSTER, "voters_max", Field::Choice(&["1", "3", "5", "7"], |s| &mut s.voters_max), "5",
