@@ -407,6 +407,15 @@ class NamedFiles(unittest.TestCase):
         error = node.attempt("model", "push", "refused", self.archive()).stderr
         self.assertRegex(error, r"model.tar.gz .*\.env may hold secrets.\nAdd these lines to \.starlingignore")
 
+    def test_a_tar_with_a_secret_is_refused(self):
+        (self.files / "model.py").write_text(MODEL)
+        (self.files / ".env").write_text("made up")
+        with tarfile.open(tar := self.folder / "model.tar", "w") as archive:
+            archive.add(self.files, ".")
+        refused = node.attempt("model", "push", "refused", tar)
+        self.assertEqual(refused.returncode, 2)
+        self.assertIn(f".env in {tar} may hold secrets. Unpack it, and push the folder", refused.stderr)
+
     def test_a_truncated_archive_is_refused(self):
         (self.files / "weights").write_bytes(random.Random(1).randbytes(100_000))
         archive = self.archive()

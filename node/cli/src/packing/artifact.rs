@@ -297,12 +297,15 @@ impl LocalArtifact {
         }
     }
 
-    /// Refuses a local folder with secrets, or with tables that Git ignores. Blocks the thread.
+    /// Refuses a local folder or tar with secrets, or a folder with tables that Git ignores. Blocks the thread.
     pub fn check_private_files(&self) -> Result<(), CliError> {
         match &self.source {
             // A downloaded source has no folder to which the user could add rules.
             Source::Bundle(contents) if self.origin.is_none() => {
                 private_files::check_contents(contents).map_err(|error| self.name_archive(error))
+            }
+            Source::File(path) if self.origin.is_none() && bundle::is_bundle(path).unwrap_or(false) => {
+                private_files::check_tar(path)
             }
             _ => Ok(()),
         }

@@ -47,6 +47,26 @@ pub(super) fn check_contents(contents: &Contents) -> Result<(), CliError> {
     check(folder, &read_rules(folder)?, &names.collect(), is_sample)
 }
 
+/// Checks a tar, which is uploaded as it is. The node reports one that cannot be read. Blocks on file I/O.
+pub(super) fn check_tar(path: &Path) -> Result<(), CliError> {
+    let Ok(mut archive) = File::open(path).map(tar::Archive::new) else { return Ok(()) };
+    let mut secrets = Vec::new();
+    for member in archive.entries_with_seek().into_iter().flatten().map_while(Result::ok) {
+        let name = String::from_utf8_lossy(&member.path_bytes()).trim_start_matches("./").to_owned();
+        if member.size() > 0 && (is_named_like_a_secret(&name) || has_private_key(member)) {
+            secrets.push(name);
+        }
+    }
+    if secrets.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::Local(format!(
+        "nothing was uploaded: {} in {} may hold secrets. Unpack it, and push the folder",
+        list_first(&secrets, NAMES_MAX),
+        path.display()
+    )))
+}
+
 pub(super) fn read_rules(folder: &Path) -> Result<IgnoreRules, CliError> {
     IgnoreRules::new(folder).map_err(|error| CliError::Local(format!("{}: {error}", folder.display())))
 }
@@ -67,7 +87,7 @@ pub(super) fn check(
         if is_empty || rules.allows(Path::new(name)) || has_chosen(name) {
             continue;
         }
-        if is_named_like_a_secret(name) || has_private_key(&file) {
+        if is_named_like_a_secret(name) || File::open(&file).is_ok_and(has_private_key) {
             secrets.push(name);
         } else if table_extension(name).is_some() && git.ignores(Path::new(name)) {
             tables.push(name);
@@ -142,9 +162,9 @@ fn is_named_like_a_secret(name: &str) -> bool {
 }
 
 /// The header alone does not count, because libraries that parse keys quote it.
-fn has_private_key(file: &Path) -> bool {
+fn has_private_key(file: impl Read) -> bool {
     let mut head = Vec::new();
-    let _ = File::open(file).and_then(|file| file.take(HEAD_BYTES).read_to_end(&mut head));
+    let _ = file.take(HEAD_BYTES).read_to_end(&mut head);
     // In JSON and in code, the line breaks are escaped.
     let text = String::from_utf8_lossy(&head).replace("\\n", "\n").replace("\\r", "\r");
     text.split("PRIVATE KEY-----").skip(1).any(|rest| {
