@@ -1,6 +1,8 @@
 //! Extra value formats that batch tables and Kafka messages accept but requests do not, because their producers
 //! cannot correct and resend them.
 
+use std::fmt;
+
 /// Further words for a missing number: PostgreSQL, MySQL and Hive write `\N`, people type `-`, and SAS writes `.`.
 const MISSING_NUMBERS: [&str; 6] = ["\\N", "?", "-", ".", "n.a.", "#DIV/0!"];
 
@@ -9,12 +11,27 @@ pub fn is_missing_number(text: &str) -> bool {
     MISSING_NUMBERS.contains(&text.trim())
 }
 
+/// An element of a [`written_list`]. It is displayed with all digits if it is an integer.
+#[derive(Debug, Clone, Copy)]
+pub struct WrittenNumber<'a> {
+    pub nearest: f64,
+    word: &'a str,
+}
+
+impl fmt::Display for WrittenNumber<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_integer = self.word.bytes().all(|byte| byte.is_ascii_digit() || byte == b'-');
+        if is_integer { f.write_str(self.word) } else { write!(f, "{}", self.nearest) }
+    }
+}
+
 /// Parses `[1, 2]`, NumPy's `[1 2]` and nested lists, into a flat list.
-pub fn written_list(text: &str) -> Option<Vec<f64>> {
+pub fn written_list(text: &str) -> Option<Vec<WrittenNumber<'_>>> {
     let is_separator = |c: char| matches!(c, '[' | ']' | '(' | ')' | ',') || c.is_whitespace();
     // Some programs truncate long strings, also in the middle of a number.
     let is_closed = text.matches(['[', '(']).count() == text.matches([']', ')']).count();
-    let numbers = text.split(is_separator).filter(|word| !word.is_empty()).map(|word| word.parse().ok());
+    let words = text.split(is_separator).filter(|word| !word.is_empty());
+    let numbers = words.map(|word| Some(WrittenNumber { nearest: word.parse().ok()?, word }));
     if is_closed { numbers.collect() } else { None }
 }
 

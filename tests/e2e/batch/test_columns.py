@@ -90,6 +90,13 @@ class Features(unittest.TestCase):
             run(model, table, *shlex.split(remarks.rpartition(" add ")[2]))
         self.assertEqual(rows("fee", "amount\n2\n")[0], [{"amount": 2, "y": 2}])
 
+    def test_large_integers_in_a_list_keep_their_digits(self):
+        (folder / "ids.onnx").write_bytes(onnx_file.identity([("ids", "y", "INT64", [-1, 2])]))
+        table = 'n,ids\n1,"[9007199254740993,-1]"\n2,[1. 2e3]\n3,"[1.5, 2]"\n'
+        answers, remarks = rows("ids", table, "--max-errors", "1")
+        self.assertEqual([answer["y"] for answer in answers], [[9007199254740993, -1], [1, 2000]])
+        self.assertIn("line 4", remarks)
+
     def test_a_file_without_a_feature_is_named(self):
         (folder / "months").mkdir()
         (folder / "months/1.csv").write_text("id,fee\n1,2\n")

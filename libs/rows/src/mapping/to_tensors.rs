@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use datafusion::arrow::array::{
     Array, ArrayRef, ArrowPrimitiveType, AsArray, BinaryArray, BinaryBuilder, Float64Builder, ListBuilder,
-    PrimitiveArray, RecordBatch, StringArray, StructArray, UInt8Array,
+    PrimitiveArray, RecordBatch, StringArray, StringBuilder, StructArray, UInt8Array,
 };
 use datafusion::arrow::buffer::{Buffer, ScalarBuffer};
 use datafusion::arrow::compute::kernels::cmp::distinct;
@@ -331,7 +331,7 @@ fn column_values(
         && values_wanted != 1
     {
         // In a CSV file, a list can only be written as text.
-        let (lists, reasons) = written_lists(column.as_string::<i32>());
+        let (lists, reasons) = written_lists(column.as_string::<i32>(), spec.element);
         column = lists;
         invalid = reasons;
     }
@@ -422,22 +422,25 @@ fn lists(column: &ArrayRef) -> Option<(Vec<usize>, ArrayRef)> {
     Some((offsets, values.slice(first, last - first)))
 }
 
-fn written_lists(texts: &StringArray) -> (ArrayRef, Reasons) {
-    let mut lists = ListBuilder::new(Float64Builder::new());
+fn written_lists(texts: &StringArray, element: Element) -> (ArrayRef, Reasons) {
     let mut invalid = Reasons::new();
-    for (row, text) in texts.iter().enumerate() {
-        match table_cells::written_list(text.unwrap_or_default()) {
-            Some(numbers) => lists.append_value(numbers.into_iter().map(Some)),
-            None => {
-                invalid.push((
-                    row,
-                    format!("'{}' is not a list of numbers", shortened(text.unwrap_or_default())),
-                ));
-                lists.append_value([]);
-            }
-        }
-    }
-    (Arc::new(lists.finish()), invalid)
+    let lists = texts.iter().map(Option::unwrap_or_default).enumerate().map(|(row, text)| {
+        table_cells::written_list(text).unwrap_or_else(|| {
+            invalid.push((row, format!("'{}' is not a list of numbers", shortened(text))));
+            Vec::new()
+        })
+    });
+    // A float would round large integers, so they stay text until they are parsed in the input's type.
+    let lists = if matches!(element, Element::Int64 | Element::Uint64) {
+        let mut built = ListBuilder::new(StringBuilder::new());
+        lists.for_each(|list| built.append_value(list.iter().map(|number| Some(number.to_string()))));
+        built.finish()
+    } else {
+        let mut built = ListBuilder::new(Float64Builder::new());
+        lists.for_each(|list| built.append_value(list.iter().map(|number| Some(number.nearest))));
+        built.finish()
+    };
+    (Arc::new(lists), invalid)
 }
 
 /// Decodes `{"b64": …}`, which is how JSON holds bytes. `texts` is that field of the `objects`.

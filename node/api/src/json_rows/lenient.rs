@@ -47,7 +47,11 @@ impl FlatValue {
         }
     }
 
-    fn add_numbers(&mut self, mut numbers: impl ExactSizeIterator<Item = f64>, depth: usize) -> Option<()> {
+    fn add_numbers(
+        &mut self,
+        mut numbers: impl ExactSizeIterator<Item = impl std::fmt::Display>,
+        depth: usize,
+    ) -> Option<()> {
         self.add_length(numbers.len(), depth)?;
         numbers.try_for_each(|number| self.add_element(format!("\"{number}\""), depth + 1))
     }
