@@ -174,7 +174,15 @@ class OnlyNew(unittest.TestCase):
             self.table().optimize.compact()
             self.table().vacuum(retention_hours=0, enforce_retention_duration=False, dry_run=False)
 
-        for change, reason in [(update, "its version 2 has changed rows that were scored"), (vacuum, "was vacuumed")]:
+        def expire():
+            self.table().optimize.compact()
+            self.write()
+            self.table().create_checkpoint()
+            for commit in sorted((lake / self.name / "_delta_log").glob("*.json"))[:-1]:
+                commit.unlink()
+
+        reasons = {update: "its version 2 has changed rows that were scored", vacuum: "was vacuumed"}
+        for change, reason in (reasons | {expire: "its log no longer says"}).items():
             with self.subTest(change.__name__):
                 self.begin(change.__name__)
                 change()

@@ -29,11 +29,14 @@ struct Commit {
 }
 
 /// Adds the files to `scored` that hold scored rows now. Returns the files whose new rows were compacted into one of
-/// those, and which are therefore read instead. Only the files that are wanted count.
+/// those, and which are therefore read instead. Only the files that are wanted count. `current` has the names of all
+/// files of the table, and `unscored` those of the wanted ones that are not in `scored`.
 pub(super) async fn follow(
     table: &DeltaTable,
     root: &str,
     is_wanted: impl Fn(&LoggedFile) -> bool,
+    current: &BTreeSet<String>,
+    mut unscored: BTreeSet<&String>,
     scored: &mut BTreeSet<String>,
 ) -> Result<Vec<LoggedFile>, RowsError> {
     let invalid = |error| RowsError::storage(root, error);
@@ -41,7 +44,15 @@ pub(super) async fn follow(
         |path, size, partition_values| LoggedFile { name: format!("{root}/{path}"), size, partition_values };
     let mut commits = Vec::new();
     for version in (0..=table.version().unwrap_or(0)).rev() {
-        let Some(entry) = table.log_store().read_commit_entry(version).await.map_err(invalid)? else { break };
+        let Some(entry) = table.log_store().read_commit_entry(version).await.map_err(invalid)? else {
+            // A file that the remaining log does not explain may hold the rows of a scored file that has gone.
+            let is_gone = |name: &String| name.starts_with(&format!("{root}/")) && !current.contains(name);
+            if !unscored.is_empty() && scored.iter().any(is_gone) {
+                let reason = format!("its log no longer says what has become of scored files; {ADVICE}");
+                return Err(RowsError::file(root, reason));
+            }
+            break;
+        };
         let mut commit = Commit { version, ..Commit::default() };
         for action in get_actions(version, &entry).map_err(invalid)? {
             match action {
@@ -58,6 +69,9 @@ pub(super) async fn follow(
                 }
                 _ => {}
             }
+        }
+        for name in &commit.added {
+            unscored.remove(name);
         }
         if commit.added.iter().any(|name| scored.contains(name)) {
             break;

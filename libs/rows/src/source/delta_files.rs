@@ -101,8 +101,10 @@ pub(super) async fn list(
             .any(|filter| filter.takes(&schema, &file.name[root.len() + 1..], &file.partition_values))
     };
     let mut logged = Vec::new();
+    let mut current = BTreeSet::new();
     for view in snapshot.log_data().iter() {
         let name = format!("{root}/{}", view.path());
+        current.insert(name.clone());
         let file = LoggedFile { name, size: view.size(), partition_values: view.partition_values_map() };
         if !is_wanted(&file) {
             continue;
@@ -114,8 +116,11 @@ pub(super) async fn list(
         logged.push(file);
     }
 
-    if !scored.is_empty() && logged.iter().any(|file| !scored.contains(&file.name)) {
-        for file in delta_changes::follow(&table, root, is_wanted, scored).await? {
+    let unscored =
+        BTreeSet::from_iter(logged.iter().map(|file| &file.name).filter(|it| !scored.contains(*it)));
+    if !scored.is_empty() && !unscored.is_empty() {
+        let instead = delta_changes::follow(&table, root, is_wanted, &current, unscored, scored).await?;
+        for file in instead {
             if !folder.has(&file.name[root.len() + 1..]).await? {
                 let reason = format!(
                     "its new rows were compacted with scored ones, and their file was vacuumed; {ADVICE}"
