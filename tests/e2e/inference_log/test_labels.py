@@ -168,15 +168,16 @@ class LabelsTest(unittest.TestCase):
         self.assertEqual(query(f"{own} JOIN labels USING (decision)"), ["9"])
 
     @pytest.mark.long
-    def test_values_that_are_not_numbers_are_imported_with_a_warning(self):
+    def test_values_that_are_not_numbers_are_classes_only_if_declared(self):
         serve("prices", {})
         values = ["19.99", "$29.99", "n/a?"]
         lines = [f"{predict('prices', x)},{value}" for x, value in enumerate(values)]
         (folder / "prices.csv").write_text("\n".join(["decision,value", *lines]))
         done = attempt("feedback", "import", folder / "prices.csv")
-        self.assertEqual(done.returncode, 0, done.stderr)
-        self.assertIn("not numbers (2, the first in line 3)", " ".join(done.stderr.split()))
-        self.assertNotIn("warning", attempt("feedback", "import", folder / "prices.csv", "--map", "value=label").stderr)
+        self.assertEqual(done.returncode, 1, done.stderr)
+        self.assertRegex(" ".join(done.stderr.split()), r'line 3.*"\$29.99" is not a number.*--map value=label')
+        self.assertEqual(query("SELECT count(*) FROM feedback WHERE model = 'prices'"), ["1"])
+        self.assertEqual(attempt("feedback", "import", folder / "prices.csv", "--map", "value=label").returncode, 0)
 
     def test_files_of_each_format_are_imported_in_order(self):
         serve("files", {})
@@ -187,7 +188,6 @@ class LabelsTest(unittest.TestCase):
         done = attempt("feedback", "import", folder / "a.csv", "--model", "files", *mapped)
         self.assertEqual(done.stdout.strip(), "stored (not in an experiment) 2", done.stderr)
         self.assertIn("ignoring these columns: note", done.stderr)
-        self.assertIn("declare classes with --map churned=label", " ".join(done.stderr.split()))
         observed = pyarrow.array([datetime(2020, 1, 1, tzinfo=UTC)] * 2, pyarrow.timestamp("ms"))
         table = {"request_id": [17, 17], "row": [0.0, 1.0], "label": [3, 4], "observed_at": observed}
         pyarrow.parquet.write_table(pyarrow.table(table), folder / "b.parquet")

@@ -480,6 +480,11 @@ fn columns_of_kind(columns: &[&FieldRef], kind: Kind) -> Vec<String> {
     columns.map(|column| column.name().clone()).collect()
 }
 
+/// Whether some values of the column are numbers, also if others are not.
+pub fn has_numbers(column: &FieldRef) -> bool {
+    kind_of(column.data_type()) == Kind::Number || odd_value(column).is_some_and(|odd| !odd.is_empty())
+}
+
 fn may_be_of_kind(column: &FieldRef, kind: Kind) -> bool {
     kind_of(column.data_type()) == kind || kind == Kind::Number && odd_value(column).is_some()
 }

@@ -138,10 +138,6 @@ pub async fn run(server: &str, args: ImportArgs) -> Result<(), CliError> {
 
     progress.finish_and_clear();
     read?;
-    if let Some(warning) = items.warning() {
-        output::note(&format!("warning: {warning}"));
-    }
-
     if let Some((count, first)) = items.unreadable() {
         output::note(&format!("{count} lines cannot be read; the first is {first}"));
         *summary.by_verdict.entry(name(FeedbackVerdict::Invalid)).or_default() += count;

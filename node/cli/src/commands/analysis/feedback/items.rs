@@ -94,14 +94,6 @@ impl Items {
         }
     }
 
-    pub(super) fn warning(&self) -> Option<String> {
-        match self {
-            Self::Json(_) => None,
-            #[cfg(feature = "tables")]
-            Self::Table(items) => items.warning(),
-        }
-    }
-
     /// The number of lines that are not rows of the table, and the description of the first.
     pub(super) fn unreadable(&self) -> Option<(u64, String)> {
         match self {

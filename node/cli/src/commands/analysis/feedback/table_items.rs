@@ -6,6 +6,7 @@ use std::sync::Arc;
 use jiff::tz::TimeZone;
 use serde_json::{Map, Value};
 use starling_api::feedback_json::ItemDefaults;
+use starling_rows::mapping::plan::has_numbers;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::source::{CsvFormatOptions, JsonRows, Selection, Source};
 use starling_tensors::ranks::number_text;
@@ -29,8 +30,8 @@ pub(super) struct TableItems {
     defaults: ItemDefaults,
     /// Counts the rows that cannot be read.
     quarantine: Arc<Quarantine>,
-    /// The number of values that became classes because they are not numbers, and the location of the first.
-    text_values: Option<(u64, String)>,
+    /// Whether the column for `value` has numbers, so that its other values are not classes.
+    has_numbers: bool,
     /// Copy of the data from a pipe.
     _spooled: Option<NamedTempFile>,
 }
@@ -66,8 +67,11 @@ impl TableItems {
         if !ignored.is_empty() {
             output::note(&format!("ignoring these columns: {}", ignored.join(", ")));
         }
+        let is_value = |column: &str| fields.iter().any(|(name, field)| name == column && *field == "value");
+        let has_numbers =
+            source.columns().iter().any(|column| is_value(column.name()) && has_numbers(column));
         let rows = JsonRows::new(source, &read).await.map_err(local_error)?;
-        Ok(Self { rows, fields, defaults, quarantine, text_values: None, _spooled: spooled })
+        Ok(Self { rows, fields, defaults, quarantine, has_numbers, _spooled: spooled })
     }
 
     /// Returns `None` at the end.
@@ -80,8 +84,13 @@ impl TableItems {
                 continue;
             };
             let (field, value) = as_in_json(own_field, value.clone());
-            if (*own_field, field) == ("value", "label") {
-                self.text_values.get_or_insert_with(|| (0, location.clone())).0 += 1;
+            if (*own_field, field) == ("value", "label")
+                && (self.has_numbers || value.as_str().is_some_and(is_formatted_number))
+            {
+                let reason = format!(
+                    "{value} is not a number; write plain numbers, or declare classes with --map {column}=label"
+                );
+                return Ok(Some(LocatedItem { location, item: Err(reason) }));
             }
             cells.push((field.to_owned(), value));
         }
@@ -96,19 +105,15 @@ impl TableItems {
         Ok(Some(LocatedItem { location, item }))
     }
 
-    /// Warns of values such as `$29.99`. They are stored as classes, because some classes look like that.
-    pub(super) fn warning(&self) -> Option<String> {
-        let (count, first) = self.text_values.as_ref()?;
-        let (column, _) = self.fields.iter().find(|(_, field)| *field == "value")?;
-        Some(format!(
-            "column '{column}' has values that are not numbers ({count}, the first in {first}), and they count as classes; write plain numbers, or declare classes with --map {column}=label"
-        ))
-    }
-
     /// Returns the number of rows that could not be read and a description of the first, if there are any.
     pub(super) fn unreadable(&self) -> Option<(u64, String)> {
         Some((self.quarantine.count(), self.quarantine.first()?))
     }
+}
+
+/// Such as `$29.99` or `12%`.
+fn is_formatted_number(text: &str) -> bool {
+    text.contains(|sign: char| sign.is_ascii_digit()) && !text.contains(char::is_alphabetic)
 }
 
 fn local_error(error: starling_rows::RowsError) -> CliError {
