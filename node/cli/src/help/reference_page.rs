@@ -1,6 +1,8 @@
 //! Renders `docs/reference/cli.md` from the definition of the command line. A test compares the file with it,
 //! and writes the file if run as `UPDATE_DOCS=1 make check P=cli`.
 
+use std::collections::{BTreeMap, HashMap};
+
 use clap::{Arg, ArgAction, Command, CommandFactory};
 
 use super::help_groups::GROUPS;
@@ -19,7 +21,14 @@ covers connecting and logging in, output formats, environment variables and exit
 const SETTINGS: &str =
     "\nEvery [configuration key](configuration.md) is also a flag, such as `--rest-port`.\n";
 
+/// If a command has this many flags of an earlier one, it links to them instead of repeating their rows.
+const SHARED_FLAGS_MIN: usize = 4;
+
+/// The command in whose table each row first appears.
+type FirstUses = HashMap<String, String>;
+
 fn render() -> String {
+    let mut first_uses = FirstUses::new();
     let mut starling = Cli::command();
     starling.build();
     let mut page = format!("{HEAD}\n| Task | Commands |\n|---|---|\n");
@@ -32,14 +41,14 @@ fn render() -> String {
     for (heading, names) in GROUPS {
         page += &format!("\n## {heading}\n");
         for command in names.iter().filter_map(|name| starling.find_subcommand(name)) {
-            page += &section(command, "starling");
+            page += &section(command, "starling", &mut first_uses);
         }
     }
     page
 }
 
 /// Describes a command and the commands below it.
-fn section(command: &Command, parent: &str) -> String {
+fn section(command: &Command, parent: &str, first_uses: &mut FirstUses) -> String {
     let path = format!("{parent} {}", command.get_name());
     let level = if parent == "starling" { "###" } else { "####" };
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
@@ -57,7 +66,7 @@ fn section(command: &Command, parent: &str) -> String {
         !(is_help || is_setting || argument.is_global_set() || argument.is_hide_set())
     };
     let arguments = command.get_positionals().chain(command.get_arguments().filter(|it| !it.is_positional()));
-    text += &table(arguments.filter(is_listed));
+    text += &table_without_repeats(arguments.filter(is_listed).collect(), &path, first_uses);
     if is_serve {
         text += SETTINGS;
     }
@@ -69,16 +78,35 @@ fn section(command: &Command, parent: &str) -> String {
         .get_subcommands()
         .filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
     {
-        text += &section(subcommand, &path);
+        text += &section(subcommand, &path, first_uses);
     }
 
     text
 }
 
+fn table_without_repeats(mut arguments: Vec<&Arg>, path: &str, first_uses: &mut FirstUses) -> String {
+    let mut by_command: BTreeMap<String, Vec<&Arg>> = BTreeMap::new();
+    for &argument in arguments.iter().filter(|argument| !argument.is_positional()) {
+        let first = first_uses.entry(row(argument)).or_insert_with(|| path.to_owned());
+        by_command.entry(first.clone()).or_default().push(argument);
+    }
+    by_command.retain(|first, shared| first != path && shared.len() >= SHARED_FLAGS_MIN);
+
+    let mut links = String::new();
+    for (first, shared) in by_command {
+        arguments.retain(|argument| !shared.contains(argument));
+        let flags = Vec::from_iter(shared.iter().filter_map(|it| Some(format!("`--{}`", it.get_long()?))));
+        links += &format!("\nAs for [`{first}`](#{}): {}.\n", first.replace(' ', "-"), flags.join(", "));
+    }
+    table(arguments.into_iter()) + &links
+}
+
+fn row(argument: &Arg) -> String {
+    format!("| `{}` | {} |\n", name(argument).replace('|', "\\|"), description(argument))
+}
+
 /// Returns nothing if there are no arguments.
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
-    let row =
-        |argument| format!("| `{}` | {} |\n", name(argument).replace('|', "\\|"), description(argument));
     let rows: String = arguments.map(row).collect();
     if rows.is_empty() { rows } else { format!("\n| Argument | Description |\n|---|---|\n{rows}") }
 }
