@@ -97,6 +97,13 @@ class Features(unittest.TestCase):
         self.assertEqual([answer["y"] for answer in answers], [[9007199254740993, -1], [1, 2000]])
         self.assertIn("line 4", remarks)
 
+    def test_a_short_row_is_not_scored_with_shifted_or_truncated_values(self):
+        for short in ("71.5,1\n", "8,71"):
+            _, remarks = run("fee", f"id,fee,paid\n7,52.5,0\n{short}", code=1)
+            self.assertIn("line 3: the row has 2 values, and there are 3 columns", remarks)
+        for table in ("id,fee,paid\n7,52.5,0\n8,71,\n", "id,fee,unused\n7,52.5\n8,71\n"):
+            self.assertEqual([row["y"] for row in rows("fee", table)[0]], [52.5, 71])
+
     def test_a_file_without_a_feature_is_named(self):
         (folder / "months").mkdir()
         (folder / "months/1.csv").write_text("id,fee\n1,2\n")

@@ -31,6 +31,11 @@ impl NeededKeys {
         keys
     }
 
+    /// Whether the rows are read in order to be scored.
+    pub(crate) fn feed_a_model(&self) -> bool {
+        !self.fed.is_empty()
+    }
+
     /// Fails if the predictions would be wrong without the key, or the output incomplete. A nested key has a dotted
     /// path.
     pub(crate) fn check_lost(&self, path: &str) -> Result<(), RowsError> {

@@ -18,8 +18,7 @@ use crate::quarantine::{Cause, RowWarnings};
 pub(in crate::source) struct ColumnSelection {
     /// Indexes of the columns in the requested order; `None` if the file does not have the column.
     pub indexes: Vec<Option<usize>>,
-    /// A row with fewer values is rejected. Columns beyond this width do not feed the model, so a row may be
-    /// missing them.
+    /// A row with fewer values is rejected.
     pub width_min: usize,
     /// Words for a missing value.
     pub missing: Vec<String>,
@@ -74,8 +73,9 @@ impl<'a> CsvReader<'a> {
         let expected = self.dialect.columns.len();
         let has_more =
             width > expected && values.iter().skip(expected).any(|cell| !cell.trim_ascii().is_empty());
+        let advice = if has_more { "" } else { "; an empty value needs its delimiter too" };
         (width < self.wanted.width_min || has_more)
-            .then(|| format!("the row has {width} values, and there are {expected} columns"))
+            .then(|| format!("the row has {width} values, and there are {expected} columns{advice}"))
     }
 
     /// A record with only empty values is not a row, unless the file has a single column: that may hold an

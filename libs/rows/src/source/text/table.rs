@@ -799,7 +799,9 @@ impl Inner {
         }
 
         let mut indexes = Vec::with_capacity(wanted.len());
-        let mut width_min = 1;
+        // Nothing shows which value a short row lacks, so a model would get the others in the wrong columns.
+        let last_used = dialect.columns.iter().rposition(|column| column.has_values);
+        let mut width_min = if needed_keys.feed_a_model() { last_used.unwrap_or(0) + 1 } else { 1 };
         let in_file: BTreeMap<&String, usize> =
             dialect.columns.iter().enumerate().rev().map(|(index, one)| (&one.name, index)).collect();
         for (index, feeds) in wanted {
