@@ -23,6 +23,8 @@ labels = { zone = \"a\" }
 max_request_bytes = \"64MiB\"
 ```
 
+Write durations as `300ms`, `5s` or `10min`, and sizes as `64MiB` or `65536`.
+
 Unknown keys and values of the wrong type are errors. A node that cannot start prints the reason in one line. It exits
 with code 2 if the configuration must be corrected. It exits with code 1 if a restart may help, for example when a host
 name does not resolve yet, a port is in use or the disk is full.
@@ -60,7 +62,9 @@ fn row(key: &ConfigKey) -> String {
         "" => "none".to_owned(),
         default => format!("`{default}`"),
     };
-    format!("| `{}` | {} | {default} | {} |\n", key.name, key.field.describe(), key.help)
+    let kind = key.field.describe();
+    let kind = ["duration", "size"].into_iter().find(|short| kind.starts_with(short)).unwrap_or(&kind);
+    format!("| `{}` | {kind} | {default} | {} |\n", key.name, key.help)
 }
 
 #[test]
