@@ -10,6 +10,7 @@ import json
 import os
 import pickle
 import sys
+import threading
 from typing import Any
 
 METHODS = ("predict", "transform", "decision_function", "score_samples")
@@ -68,6 +69,16 @@ def settings_of(variables: dict[str, Any]) -> dict[str, str]:
     return settings
 
 
+def is_own(file: str) -> bool:
+    return "-packages" not in file and not file.startswith((os.path.dirname(os.__file__) + os.sep, "<frozen"))
+
+
+def own_settings() -> dict[str, dict[str, str]]:
+    modules = {name: getattr(module, "__dict__", {}) for name, module in sys.modules.copy().items()}
+    files = {name: known.get("__file__") for name, known in modules.items() if name != "__main__"}
+    return {name: settings_of(modules[name]) for name, file in files.items() if file and is_own(file)}
+
+
 def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
     sys.path[:] = json.loads(path)
     # The file of each module that has imported others, or "" for the pickle, with their top-level names.
@@ -107,13 +118,23 @@ def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
     sys.addaudithook(note_file)
     with open(model_file, "rb") as file:
         model = Noting(file).load()
+    at_import = own_settings()
+    called: set[Any] = set()
+    for set_trace in (threading.settrace, sys.settrace):
+        set_trace(lambda frame, *_: called.add(frame.f_code))
     answers_of(model, rows)
+    sys.settrace(None)
     builtins.__import__ = plain_import
-    places, settings = {}, {}
+
+    own_code = [code for code in called.copy() if is_own(code.co_filename) and code.co_name != "<module>"]
+    # A variable that the call has changed is no setting.
+    settings = {
+        module: {name: value for name, value in values.items() if at_import.get(module, values).get(name) == value}
+        for module, values in own_settings().items()
+    }
+    places = {}
     for name, module in sys.modules.copy().items():
         known = getattr(module, "__dict__", {})
-        if name != "__main__" and known.get("__file__") and "-packages" not in known["__file__"]:
-            settings[name] = settings_of(known)
         if "." not in name and name != "__main__" and ("__path__" in known or known.get("__file__")):
             places[name] = list(map(os.path.abspath, known["__path__"] if "__path__" in known else [known["__file__"]]))
     files = list(map(os.path.abspath, list(opened)))
@@ -123,6 +144,7 @@ def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
         "opened": files,
         "read": read - {model_file},
         "settings": settings,
+        "names": {name for code in own_code for name in (code.co_name, *code.co_names)},
     }
     with open(result_file, "w", encoding="utf-8") as written:
         json.dump(result, written, default=sorted)

@@ -25,10 +25,10 @@ from typing import Any
 
 import cloudpickle
 
-from . import adapters, arrow_data, frames, inspection, json_values, training_mode, unused_columns
+from . import adapters, arrow_data, changed_settings, frames, inspection, json_values, training_mode, unused_columns
 from .binary import Binary
 from .errors import InvalidRequest, explained
-from .project_files import CODE, NAMED_MAX, ProjectFiles
+from .project_files import CODE, ProjectFiles
 
 SAMPLE_ROWS = 100
 REFERENCE_ROWS = 100_000
@@ -223,7 +223,7 @@ def save(
         training_mode.check(lambda: plain_answers(model, rows), is_close)
     found = needs_of(folder / PICKLE, rows)
     releases, own_places, named = follow(found["places"], found["imported"])
-    warn_of_changed_settings(found["settings"], own_places)
+    changed_settings.refuse(found, own_places, lambda: needs_of(folder / PICKLE, rows))
     files = ProjectFiles(found, own_places, code, program)
     pickle_name = add_files(files, folder)
     if requirements is None:
@@ -309,22 +309,6 @@ def read_options(folder: Path) -> dict[str, Any]:
     file = folder / OPTIONS
     with explained(f"reading {OPTIONS} failed", "It must hold a JSON object"):
         return {**json.loads(file.read_text("utf-8-sig"))} if file.exists() else {}
-
-
-def warn_of_changed_settings(fresh: dict[str, dict[str, str]], own_places: list[Path]) -> None:
-    """A node imports the project's modules anew, so it does not see what was assigned to their variables since."""
-    changed = []
-    for name, settings in fresh.items():
-        known = getattr(sys.modules.get(name), "__dict__", {})
-        if any(map(Path(known.get("__file__") or "/").absolute().is_relative_to, own_places)):
-            here = inspection.settings_of(known)
-            changed += [f"`{name}.{key}`" for key, value in settings.items() if here.get(key) != value]
-    if changed:
-        warnings.warn(
-            f"the nodes import your modules anew, so {', '.join(changed[:NAMED_MAX])} will have the value from its "
-            "file, and not the one that it has here",
-            stacklevel=1,
-        )
 
 
 def checked(sample: Any) -> Any:

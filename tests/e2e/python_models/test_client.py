@@ -368,18 +368,18 @@ class Client(unittest.TestCase):
         for ids in ([2**60 + 1], [0, 2**60 + 1]):
             self.assertRaisesRegex(starling.StarlingError, "as text", cluster.predict, "ids", pd.DataFrame({"a": ids}))
 
-    def test_a_push_names_tables_inside_of_objects_and_changed_settings_and_obeys_ignored_parents(self):
+    def test_a_push_names_tables_inside_of_objects_and_obeys_ignored_parents(self):
         (project := folder / "project/data/raw").mkdir(parents=True)
         (project / "people.csv").write_text("name\n")
         (folder / "project/.starlingignore").write_text("data/\n")
-        (module := folder / "project/limits.py").write_text("CAP, FLOOR = 1000, 0\n")
+        (module := folder / "project/limits.py").write_text("CAP = 500\n")
         self.enterContext(mock.patch("sys.path", [str(module.parent), *sys.path]))
         cell = {"__name__": "__main__", "groups": ROWS.groupby("age")}
-        exec("import limits\nlimits.CAP = 500\nuse = lambda rows: rows.a.clip(upper=limits.CAP) * groups.ngroups", cell)  # noqa: S102
+        exec("import limits\nuse = lambda rows: rows.a.clip(upper=limits.CAP) * groups.ngroups", cell)  # noqa: S102
         with warnings.catch_warnings(record=True) as warned:
             warnings.simplefilter("always")
             cluster.push("holds", cell["use"], sample=pd.DataFrame({"a": [1.0]}), code=[module, project])
-        self.assertRegex(str([it.message for it in warned]), rf"a table of {len(ROWS)} rows.*so `limits.CAP` will")
+        self.assertRegex(str([it.message for it in warned]), rf"a table of {len(ROWS)} rows")
         self.assertNotIn(b"people.csv", pulled("holds").read_bytes())
 
     def test_a_push_names_the_data_that_goes_along_and_the_files_that_do_not(self):
