@@ -39,14 +39,49 @@ class ProjectFiles:
         # Both map a path in the version to the file on this machine. A file that is only read is no reason to refuse.
         self.read = dict(without_ignored(program, read, chosen={file for _, file in read}))
         self.sent: dict[Path, Path] = {}
+        # The files of each package that are neither code nor opened.
+        unopened: dict[Path, list[Path]] = {}
         if code is None:
-            opened = set(map(Path, needs["opened"]))
-            found = [entry for module in modules for entry in files_of_module(module, opened)]
+            opened, found = set(map(Path, needs["opened"])), []
+            for module in modules:
+                for file in files_at(module):
+                    name = file.relative_to(module.parent)
+                    if file == module or file.suffix in CODE or file in opened:
+                        found.append((name, file))
+                    elif file.suffix not in NO_DATA and not is_hidden(name):
+                        unopened.setdefault(module, []).append(file)
             found += [(name, file) for name, file in self.read.items() if SAVED_MODEL.search(name.name.lower())]
         else:
             found = [entry for path in self.named for entry in self.files_named_by(path)]
         for name, file in without_ignored(program, found, chosen=set() if code is None else set(self.named)):
             self.add(name, file)
+        for package, files in unopened.items():
+            self.check_left_out(package, files, program)
+
+    def check_left_out(self, package: Path, files: list[Path], program: Binary) -> None:
+        opened = [file for file in self.data().values() if file.is_relative_to(package)]
+        similar = similar_files(package, opened, files) if opened else []
+        entries = [(file.relative_to(package.parent), file) for file in similar]
+        if needed := dict(without_ignored(program, entries, chosen=set(similar))):
+            candidates = (folder / IGNORE_FILE for folder in next(iter(needed.values())).parents)
+            ignore_file = next(filter(Path.exists, candidates), package.parent / IGNORE_FILE)
+            lines = [f"/{name}" for file in needed.values() for name in names_below(file, [ignore_file.parent])]
+            raise InvalidRequest(
+                f"the sample's predictions did not open {some_of(list(needed))}, but they opened a similar file, so "
+                f"other rows may need it. To upload all files of the package, pass code={self.code_with(self.data())}. "
+                f"If no row needs it, add this to {ignore_file}:\n" + "\n".join(lines)
+            )
+        if others := [file.relative_to(package.parent) for file in sorted(set(files) - set(similar))]:
+            warnings.warn(
+                f"the sample's predictions did not open {some_of(others)}, so the push leaves that "
+                f"out; if other rows need it, name the package in `code=`",
+                stacklevel=1,
+            )
+
+    def code_with(self, files: dict[Path, Path]) -> list[str]:
+        """The `code=` that also sends these files."""
+        others = [file for file in files.values() if not any(map(file.is_relative_to, self.named))]
+        return [str((names_below(path, [Path.cwd()]) or [path])[0]) for path in dict.fromkeys(self.named + others)]
 
     def data_among(self, paths: Iterable[Path], libraries: set[Path]) -> Iterator[tuple[Path, Path]]:
         for path in paths:
@@ -98,8 +133,7 @@ class ProjectFiles:
         left_out = [name for name in self.read if name not in self.sent]
         if not left_out:
             return ""
-        others = [file for file in self.read.values() if not any(map(file.is_relative_to, self.named))]
-        code = [str((names_below(path, [Path.cwd()]) or [path])[0]) for path in dict.fromkeys(self.named + others)]
+        code = self.code_with(self.read)
         return (
             f"The model reads {some_of(left_out)}, which the push leaves out, because such files may hold credentials "
             f"or training data. To upload them, pass code={code}. Also name any file that a library opens in C, such "
@@ -125,21 +159,18 @@ def without_ignored(program: Binary, files: list[tuple[Path, Path]], chosen: set
     return [(name, file) for name, file in files if os.path.abspath(file) not in left_out]
 
 
-def files_of_module(module: Path, opened: set[Path]) -> Iterator[tuple[Path, Path]]:
-    """Of a package, yields only code and the files that it has opened."""
-    left_out = []
-    for file in files_at(module):
-        name = file.relative_to(module.parent)
-        if file == module or file.suffix in CODE or file in opened:
-            yield name, file
-        elif file.suffix not in NO_DATA and not is_hidden(name):
-            left_out.append(name)
-    if left_out:
-        warnings.warn(
-            f"the sample's predictions did not open {some_of(left_out)}, so the push leaves that "
-            f"out; if other rows need it, name the package in `code=`",
-            stacklevel=1,
-        )
+def similar_files(package: Path, opened: list[Path], left_out: list[Path]) -> list[Path]:
+    """The left-out files that other rows may need, such as `fr.json` or `fr/rates.json` if the sample has only `de`."""
+    sources = "".join(file.read_text("utf-8", "replace") for file in files_at(package) if file.suffix == ".py")
+    names = {file.name for file in opened}
+    similar = {file for file in left_out if file.name in names}
+    for folder, suffix in {(file.parent, file.suffix) for file in opened}:
+        # Of a computed name, such as f"{country}_rates.json", this finds the end.
+        endings = tuple(set(re.findall(rf"(?:%\w|(?<![\w-]))([\w-]*{re.escape(suffix)})", sources)) - {""})
+        are_literal = all(file.name in endings for file in opened if (file.parent, file.suffix) == (folder, suffix))
+        siblings = (file for file in left_out if (file.parent, file.suffix) == (folder, suffix))
+        similar.update(file for file in siblings if not are_literal or file.name.endswith(endings))
+    return sorted(similar)
 
 
 def files_at(path: Path) -> list[Path]:

@@ -111,7 +111,7 @@ def test_only_files_that_would_be_uploaded_are_refused(project):
     (project / "shop/.env").write_text("made up")
     assert chosen(project, [*MODELS, "rates.csv"]).advice().startswith("The model reads rates.csv")
     with pytest.raises(InvalidRequest, match=r"shop/\.env may hold secrets"):
-        chosen(project, [*MODELS, "shop/.env"])
+        ProjectFiles({"places": {}, "read": [], "opened": [project / "shop/.env"]}, [project / "shop"], None, PROGRAM)
     (project / "shop/.env").rename(project / "shop/data/.env")
     (project / "shop/data/pyvenv.cfg").touch()
     assert named("shop") == {"shop/__init__.py", "shop/a.pkl", "shop/b.joblib", "shop/rows.csv"}

@@ -1,6 +1,8 @@
 """The client refuses an object that would predict differently on a node, or that would upload its training table."""
 
+import ast
 import importlib
+import re
 import sys
 from pathlib import Path
 
@@ -8,9 +10,11 @@ import pandas as pd
 import pytest
 from starling_client import InvalidRequest, saving
 from starling_client.binary import Binary
+from starling_client.project_files import ProjectFiles
 
 from node import BINARY
 
+PROGRAM = Binary(BINARY, None, {})
 SAMPLE = pd.DataFrame({"x": [0.1, 0.9], "country": ["de", "de"]})
 
 
@@ -38,7 +42,7 @@ def save(tmp_path_factory):
 
     def saved(model, code=None):
         folder = tmp_path_factory.mktemp("model")
-        saving.save(model, SAMPLE, folder, [], code, Binary(BINARY, None, {}))
+        saving.save(model, SAMPLE, folder, [], code, PROGRAM)
         return {str(file.relative_to(folder)) for file in folder.rglob("*")}
 
     return saved
@@ -94,3 +98,38 @@ def test_caches_counters_lazy_globals_and_settings_of_the_training_are_accepted(
     shop.predict(pd.DataFrame({"x": [9.0]}))
     shop.EPOCHS = 3
     save(shop.predict)
+
+
+def package_files(opened, others, source):
+    """The files that are sent of a package with this source, whose prediction has opened one file."""
+    for name in ("__init__.py", opened, *others):
+        Path("shop", name).parent.mkdir(parents=True, exist_ok=True)
+        Path("shop", name).write_text(source)
+    needs = {"places": {}, "read": [], "opened": [Path("shop", opened).absolute()]}
+    return lambda code=None: set(map(str, ProjectFiles(needs, [Path("shop").absolute()], code, PROGRAM).sent))
+
+
+@pytest.mark.parametrize(
+    ("opened", "other", "source"),
+    [
+        ("de.json", "fr.json", "open(f'{country}.json')"),
+        ("default.json", "fr.json", "open('%s.json' % country if country else 'default.json')"),
+        ("de.json", "fr.json", "open('de.json' if is_german else 'fr.json')"),
+        ("de.json", "fr.json", "open(name_from_the_notebook)"),
+        ("de/rates.json", "fr/rates.json", "open(folder / country / 'rates.json')"),
+    ],
+)
+def test_a_file_like_an_opened_one_is_refused_until_it_is_named_or_ignored(project, opened, other, source):
+    sent = package_files(opened, [other], source)
+    with pytest.raises(InvalidRequest, match=f"did not open shop/{other}") as raised:
+        sent()
+    code, ignore_file, lines = re.search(r"(?s)code=(\[.*\]).* to (\S+):\n(.*)", str(raised.value)).groups()
+    assert sent(ast.literal_eval(code)) == {"shop/__init__.py", f"shop/{opened}", f"shop/{other}"}
+    Path(ignore_file).write_text(lines)
+    assert sent() == {"shop/__init__.py", f"shop/{opened}"}
+
+
+def test_a_file_that_the_code_cannot_name_is_only_left_out(project):
+    sent = package_files("config.json", ["metrics.json", "tests/case.json"], "open('config.json'); response.json()")
+    with pytest.warns(UserWarning, match="did not open shop/metrics.json, shop/tests/case.json"):
+        assert sent() == {"shop/__init__.py", "shop/config.json"}
