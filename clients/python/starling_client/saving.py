@@ -44,6 +44,10 @@ FOR_LOADING = ("joblib", "pandas")
 STANDARD_LIBRARY = Path(types.__file__).parent
 # A global with fewer values is taken for constants, such as weights.
 DATA_VALUES_MIN = 100
+# A function's table with more rows is taken for training data, and not for a lookup table.
+LOOKUP_ROWS_MAX = 500
+# Most values that are searched for such a table in one variable.
+SEARCHED_VALUES_MAX = 1000
 MISSING_FILE = re.compile(r"no.such.?file|file.?not.?found|n.t exist|(not|unable to|failed to) open", re.IGNORECASE)
 USE_FUNCTION = (
     "Check that `sample` has the rows that the model takes, or push a function of the rows that calls the model, "
@@ -87,7 +91,7 @@ class Saved:
 
 
 class Saver(cloudpickle.Pickler):  # type: ignore[misc]
-    """Warns of data that goes along. cloudpickle stores the whole of each variable that a function uses."""
+    """Refuses or warns of data that goes along. cloudpickle stores the whole of each variable that a function uses."""
 
     named: tuple[Any, ...] = ()
 
@@ -117,6 +121,9 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
             return arrow_data.compact_series(saved).__reduce_ex__(self.proto)
         if frames.library_of(saved) == "polars" and type(saved).__name__ == "DataFrame":
             return saved.with_columns(list(map(arrow_data.compact_series, saved))).__reduce_ex__(self.proto)
+        if isinstance(saved, functools.partial):
+            for name, value in [*(("args", value) for value in saved.args), *saved.keywords.items()]:
+                refuse_large_table("a partial function", name, value)
         reduced = super().reducer_override(saved)
         if isinstance(saved, types.FunctionType) and reduced is not NotImplemented and not is_of_client(saved):
             code = saved.__code__
@@ -127,6 +134,8 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
                 with contextlib.suppress(ValueError):
                     used[name] = cell.cell_contents
             for name in (name for name, value in used.items() if is_data(value)):
+                if inspection.is_own(code.co_filename):
+                    refuse_large_table(f"`{saved.__name__}`", name, used[name])
                 warnings.warn(f"`{saved.__name__}` uses `{name}`, so all of its data is uploaded", stacklevel=1)
                 self.named += (used[name],)
         return reduced
@@ -149,18 +158,38 @@ def globals_in(code: types.CodeType) -> Iterator[str]:
         yield from globals_in(inner) if isinstance(inner, types.CodeType) else ()
 
 
-def is_data(value: Any) -> bool:
-    """Whether it has many values, also inside of lists, dicts and partial functions."""
-    found, count = [value], 0
+def refuse_large_table(function: str, name: str, value: Any) -> None:
+    rows = max(map(table_rows, itertools.islice(contents(value), SEARCHED_VALUES_MAX)))
+    if rows > LOOKUP_ROWS_MAX:
+        raise InvalidRequest(
+            f"{function} uses `{name}`, so a table of {rows} rows would be uploaded with it. Compute what it needs "
+            "outside of the function, such as a column's mean, and use only the result. If the nodes need all rows, as "
+            f"of a lookup table, set `lookup = types.SimpleNamespace(table={name})`, and use `lookup.table` instead"
+        )
+
+
+def table_rows(value: Any) -> int:
+    """0 for any other value. A Series with keys in its index is a mapping, and not a column of rows."""
+    library, kind = frames.library_of(value), type(value).__name__
+    if library not in ("pandas", "polars", "pyarrow") or kind not in ("DataFrame", "Series", "Table", "RecordBatch"):
+        return 0
+    is_mapping = (library, kind) == ("pandas", "Series") and (value.index.name or value.index.dtype.kind != "i")
+    return 0 if is_mapping else len(value)
+
+
+def contents(value: Any) -> Iterator[Any]:
+    """The value, and the first values inside of its lists, dicts and partial functions. A cycle makes it endless."""
+    found = [value]
     for one in found:
-        count += value_count(one)
-        if count >= DATA_VALUES_MIN:
-            return True
+        yield one
         if isinstance(one, functools.partial):
             found += [one.args, one.keywords]
         elif isinstance(one, (dict, list, tuple, set, frozenset)):
             found += itertools.islice(one.values() if isinstance(one, dict) else one, DATA_VALUES_MIN)
-    return False
+
+
+def is_data(value: Any) -> bool:
+    return any(count >= DATA_VALUES_MIN for count in itertools.accumulate(map(value_count, contents(value))))
 
 
 def value_count(value: Any) -> int:

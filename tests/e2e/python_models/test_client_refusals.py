@@ -1,12 +1,15 @@
 """The client refuses an object that would predict differently on a node, or that would upload its training table."""
 
 import ast
+import functools
 import importlib
 import re
 import sys
+import types
 from pathlib import Path
 
 import pandas as pd
+import pyarrow as pa
 import pytest
 from starling_client import InvalidRequest, saving
 from starling_client.binary import Binary
@@ -133,3 +136,39 @@ def test_a_file_that_the_code_cannot_name_is_only_left_out(project):
     sent = package_files("config.json", ["metrics.json", "tests/case.json"], "open('config.json'); response.json()")
     with pytest.warns(UserWarning, match="did not open shop/metrics.json, shop/tests/case.json"):
         assert sent() == {"shop/__init__.py", "shop/config.json"}
+
+
+TRAIN = pd.DataFrame({"x": range(5000), "email": [f"p{number}@example.com" for number in range(5000)]})
+
+
+@pytest.fixture
+def pickled(tmp_path):
+    def written(model):
+        saving.write_pickle(model, tmp_path / "model.pkl", "the model")
+        return (tmp_path / "model.pkl").read_bytes()
+
+    return written
+
+
+@pytest.mark.parametrize(
+    "train", [TRAIN, TRAIN.email, pa.table(TRAIN), {"splits": [TRAIN]}], ids=["frame", "column", "arrow", "nested"]
+)
+def test_a_function_that_uses_a_large_table_is_refused(pickled, train):
+    for model in (lambda rows: len(train), lambda rows, train=train: rows, functools.partial(print, train=train)):
+        with pytest.raises(InvalidRequest, match=r"uses `train`, .* 5000 rows.*SimpleNamespace\(table=train\)"):
+            pickled(model)
+
+
+def test_both_remedies_for_a_large_table_work(pickled):
+    mean = TRAIN["x"].mean()
+    assert b"example.com" not in pickled(lambda rows: rows.x - mean)
+    lookup = types.SimpleNamespace(table=TRAIN)
+    with pytest.warns(UserWarning, match="holds a table of 5000 rows"):
+        assert b"p4999@example.com" in pickled(lambda rows: rows.merge(lookup.table))
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_small_tables_arrays_mappings_and_the_tables_of_an_estimator_are_accepted(pickled):
+    estimator = types.SimpleNamespace(history=TRAIN)
+    for data in (TRAIN[:500], TRAIN.to_numpy(), TRAIN.groupby("email").x.mean(), estimator):
+        pickled(lambda rows, data=data: rows)
