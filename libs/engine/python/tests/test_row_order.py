@@ -46,6 +46,42 @@ class RowOrder(RunnerTest):
             answer = self.load(code(f"{{'score': {BY_ID}.score, 'level': {lookup}}}", sample)).predict(ROWS)
             self.assertEqual([answer["score"].tolist(), answer["level"].tolist()], [OWN, [9, 7, 8]])
 
+    def test_a_sample_of_one_row_shows_a_lost_order(self):
+        refusal = self.refusal(code(f"{{'score': {BY_ID}.score.to_numpy()}}", ONE_ROW))
+        self.assertRegex(refusal, r"each other's results.*`.sort_index\(\)`$")
+        self.assertEqual(self.scores(f"{{'score': {BY_ID}.score.sort_index().to_numpy()}}", ONE_ROW), OWN)
+
+    @pytest.mark.long
+    def test_rows_are_derived_from_each_form_of_one_row(self):
+        for sample, result in [
+            ("sample = pd.DataFrame({'x': [1.0], 's': ['a']})", "rows.sort_values('x')['x'].to_numpy() * 10"),
+            ("sample = {'x': [1.0], 'y': [10.0]}", "sorted(rows['x'] * 10)"),
+            ("sample = [[3, 4]]\nindependent_rows = True", "sorted(rows.sum(1), reverse=True)"),
+            (ONE_ROW, f"{BY_ID}[['score']].reset_index(drop=True)"),
+        ]:
+            with self.subTest(result):
+                self.assertIn("each other's results", self.refusal(code(result, sample)))
+
+    @pytest.mark.long
+    def test_rankers_and_models_that_fail_on_derived_rows_are_accepted_with_one_row(self):
+        item = "sample = pd.DataFrame({'id': ['a'], 'amount': [3.0]})"
+        ranked = "rows.eval('score = amount / 2').sort_values('score', ignore_index=True)[['id', 'score']]"
+        for sample, result in [
+            *((sample, f"{ranked}{end}") for sample in (ONE_ROW, item) for end in ("", ".add_prefix('best_')")),
+            (item, f"{ranked}.to_dict('records')"),
+            (ONE_ROW, "rows.amount.to_numpy().argsort()"),
+            (ONE_ROW, "[{1: 0.5}[id] for id in rows.id]"),
+            (ONE_ROW, "[0.5] if len(rows) == 1 else __import__('sys').exit(1)"),
+        ]:
+            with self.subTest(result, sample=sample):
+                self.assertEqual(self.load(code(result, sample)).faults, "")
+
+    @pytest.mark.long
+    def test_a_stored_version_and_a_model_without_probes_get_only_their_sample(self):
+        stored = {"registered": {"inputs": [], "outputs": []}}
+        for sample, version in [(ONE_ROW, stored), (f"{ONE_ROW}\nhealth_probes = False", {})]:
+            self.assertEqual(self.scores("{'score': [next(counter)] * len(rows)}", sample, version=version), [2] * 3)
+
     @pytest.mark.long
     def test_each_way_to_lose_the_order_is_refused(self):
         ties = "sample = pd.DataFrame({'id': [1, 1, 2], 'amount': [10.0, 20.0, 30.0]})"

@@ -15,6 +15,8 @@ UNUSUAL_INDEX = 7_000_000_000
 COMPARED_VALUES_MAX = 1000
 # A random result hardly ever stays the same for so many calls.
 REPEATED_CALLS = 16
+# How much each derived row differs from a sample's only row. They are in no order.
+STEPS = (0, 2, 1)
 CORRECTION = "results that have the index of the request are now returned in its order"
 
 # The comparable values of each row, by the name of the input or output.
@@ -28,12 +30,19 @@ class RowOrder:
         self.runs, self.sample, self.rows = runs, sample, rows
         # The keys in `indexed_parts` whose rows are put back in order.
         self.restored: set[Any] = set()
-        if runs.loaded.is_stateless or self.rows == 1 and not indexed_parts(answer):
+        # Code may have side effects, so only a push gets made-up rows. A model of records gets one row in each call.
+        loaded = runs.loaded
+        derives = rows == 1 and version.registered is None and loaded.takes_probes is not False
+        derives = derives and not loaded.keeps_json_types
+        if loaded.is_stateless or rows == 1 and not derives and not indexed_parts(answer):
             return
 
         problem = None
-        with contextlib.suppress(Exception), process.without_output():
+        with contextlib.suppress(Exception, SystemExit), process.without_output():
+            self.inputs = runs.form.parts(sample)
             problem = self.find_problem(answer)
+            if derives:
+                problem = self.find_problem_with_derived_rows()
         if problem:
             version.refuse_or_warn(f"it {problem}", f"The model {problem}. Then push it again.")
 
@@ -53,7 +62,7 @@ class RowOrder:
         """Also decides which parts are restored. The result completes "The model"."""
         # The model may fill the same objects in the next call.
         answer = copy.deepcopy(answer)
-        inputs = self.cells(self.runs.form.parts(self.sample))
+        inputs = self.cells(self.inputs)
         echoes = self.identifying_outputs(inputs, self.outputs(answer))
         carrying = self.parts_with_request_index() if indexed_parts(answer) else set()
         self.restored = set() if echoes else carrying
@@ -69,7 +78,32 @@ class RowOrder:
                 "with `.reset_index(drop=True)`"
             )
 
-        after = self.outputs(reversed_answer)
+        return self.find_exchanged_results(before, self.outputs(reversed_answer), echoes)
+
+    def find_problem_with_derived_rows(self) -> str | None:
+        """Makes further rows by changing the numbers of the only one."""
+        tensors = self.runs.tensors
+        self.rows = len(STEPS)
+        self.inputs = {
+            name: tensors.tensor([changed(part[0], tensors.datatype(part), step, index) for step in STEPS])
+            if len(part)
+            else part
+            for index, (name, part) in enumerate(self.inputs.items())
+        }
+        inputs = {name: cells for name, cells in self.cells(self.inputs).items() if cells}
+        if all(cells == cells[::-1] for cells in inputs.values()):
+            return None
+
+        before = self.outputs(self.predict(slice(None)))
+        # A repeated string may be an id, which would identify real rows.
+        strings = [cells for cells in inputs.values() if any(isinstance(value, str) for value in cells[0])]
+        if any(cells in strings for cells in before.values()):
+            return None
+        after = self.outputs(self.predict(slice(None, None, -1)))
+        return self.find_exchanged_results(before, after, self.identifying_outputs(inputs, before))
+
+    def find_exchanged_results(self, before: Cells, after: Cells, echoes: list[str]) -> str | None:
+        """`after` has the outputs for the reversed rows."""
         moved = [name for name, cells in before.items() if is_reordered(cells[::-1], after[name])]
         if not moved or set(moved) & set(echoes) or not self.depends_on_row(moved):
             return None
@@ -111,7 +145,7 @@ class RowOrder:
         return differs and all(alone(0) == first for _ in range(REPEATED_CALLS))
 
     def predict(self, rows: slice) -> Any:
-        return self.runs.predict(self.runs.as_request(self.sample, rows)[1])
+        return self.runs.predict(self.runs.request_of(self.inputs, rows)[1])
 
     def outputs(self, answer: Any) -> Cells:
         return self.cells(self.runs.named(answers.fields_of(self.restore(answer), self.runs.sparse)))
@@ -129,6 +163,16 @@ def indexed_parts(answer: Any) -> dict[Any, Any]:
     """Each Series or DataFrame in the answer, by its key in a dict, or else by None."""
     parts = answer if isinstance(answer, dict) else {None: answer}
     return {key: part for key, part in parts.items() if is_of_pandas(part) and hasattr(part, "iloc")}
+
+
+def changed(value: Any, datatype: str, step: int, index: int) -> Any:
+    """A float keeps its sign and shrinks, so a share stays valid. Each input's `index` gives it another factor."""
+    if isinstance(value, (list, tuple)):
+        return [changed(one, datatype, step, index) for one in value]
+    if datatype.startswith("FP"):
+        share = step / (4 + index)
+        return value * (1 - share) + (value == 0) * share
+    return value + step if "INT" in datatype else value
 
 
 def comparable(value: Any) -> Any:

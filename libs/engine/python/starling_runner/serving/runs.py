@@ -142,9 +142,12 @@ class Runs:
         elif self.loaded.open_keys == "json" and registered is None:
             self.json_outputs += names
 
-    def as_request(self, sample, rows=slice(None)):
-        """Number of rows, and what `predict` gets for a request with these rows of the sample."""
-        parts = {name: part[rows] for name, part in self.form.parts(sample).items()}
+    def as_request(self, sample):
+        """Number of rows, and what `predict` gets for a request with the rows of the sample."""
+        return self.request_of(self.form.parts(sample), slice(None))
+
+    def request_of(self, tensors, rows):
+        parts = {name: part[rows] for name, part in tensors.items()}
         absent = [place for place, name in enumerate(parts) if name in self.form.optional and not len(parts[name])]
         return self.read(self.place(self.inputs, parts), {"absent": absent} if absent else {})
 
