@@ -1,10 +1,17 @@
 """A push to a node is refused if the model needs undeclared files, or writes records that would be lost."""
 
 import os
+import shutil
 import unittest
 
+import lightgbm
+import numpy as np
+import onnx.parser
+import pyarrow
 import pytest
+import xgboost
 from fake_node import RunnerTest
+from pyarrow import parquet
 
 pytestmark = pytest.mark.long
 
@@ -67,6 +74,33 @@ class OutsideFiles(RunnerTest):
         expected = rf"(?s)uses {outside}/rules.py.*MODEL_FILES: \"{outside}\".*writes audit.log"
         self.assertRegex(self.load(files, version=STORED).faults, expected)
         self.assertRegex(self.load(files).faults, expected)
+
+
+class FilesOpenedInC(RunnerTest):
+    def test_a_loaders_file_is_refused_until_it_is_in_the_folder(self):
+        outside, rows = self.new_folder(), np.arange(40.0).reshape(20, 2)
+        xgboost.XGBRegressor(n_estimators=1).fit(rows, rows[:, 0]).save_model(outside / "m.json")
+        lightgbm.train({"verbose": -1}, lightgbm.Dataset(rows, rows[:, 0]), 1).save_model(outside / "m.txt")
+        graph = '<ir_version: 8, opset_import: ["": 17]> g (float[N] x) => (float[N] y) { y = Identity(x) }'
+        onnx.save(onnx.parser.parse_model(graph), outside / "m.onnx")
+        parquet.write_table(pyarrow.table({"x": [1]}), outside / "m.parquet")
+        loads = """
+import lightgbm, onnxruntime, pathlib, xgboost
+from pyarrow import parquet
+xgboost.Booster(model_file=f"{folder}/m.json")
+xgboost.XGBRegressor().load_model(pathlib.Path(folder, "n.json"))
+lightgbm.Booster(model_file=f"{folder}/m.txt")
+onnxruntime.InferenceSession(f"{folder}/m.onnx")
+parquet.read_table(f"{folder}/m.parquet")
+"""
+        shutil.copy(outside / "m.json", outside / "n.json")
+        files = {file.name: file.read_bytes() for file in outside.iterdir()}
+        refusal = self.refusal(code(f"folder = '{outside}'{loads}"), version=PUSH)
+        self.assertEqual([name for name in files if f"{outside}/{name}" not in refusal], [])
+
+        is_wrapped = "rows = rows * 0 + ('starling_runner' in xgboost.Booster.load_model.__code__.co_filename)"
+        model = self.load(code(f"folder = '.'{loads}", is_wrapped) | files, version=PUSH)
+        self.assertEqual((model.faults, model.predict({"input": [1.0]})["output"].tolist()), ("", [0]))
 
 
 if __name__ == "__main__":

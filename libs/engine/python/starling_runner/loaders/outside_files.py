@@ -14,6 +14,7 @@ from typing import Any
 from .. import errors, home, versions
 from ..loaded import Version
 from .imports import SITE_FOLDER, Origin, Source, is_in, origin
+from .library_reads import LibraryReads
 
 # Libraries read time zones, certificates and facts about the machine from these.
 OF_SYSTEM = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
@@ -35,7 +36,7 @@ TICK_SECONDS = 0.01
 
 
 class OutsideFiles:
-    """Created in the model's folder, before its code runs. It does not see files that a library opens in C."""
+    """Created in the model's folder, before its code runs. Of the files opened in C, it sees only `LibraryReads`."""
 
     def __init__(self) -> None:
         self.root = os.getcwd()
@@ -52,6 +53,7 @@ class OutsideFiles:
         # A hook cannot be removed, so `report` empties this.
         self.events = events = {"open", SQLITE}
         sys.addaudithook(lambda event, given: self.note(event, given) if event in events else None)
+        self.library_reads = LibraryReads(self.note)
 
     def note(self, event: str, given: tuple[Any, ...]) -> None:
         flags = os.O_RDWR if event == SQLITE else given[2]
@@ -113,6 +115,7 @@ class OutsideFiles:
     def report(self, modules: dict[str, str]) -> None:
         """`modules` has the folder of each outside module, by the module's file."""
         self.events.clear()
+        self.library_reads.stop()
         files = {path: path for path in self.read if not is_in(os.path.realpath(path), self.root) and is_outside(path)}
         outside = {path: location for path, location in (files | modules).items() if not self.is_accepted(path)}
         if accepted := sorted((files | modules).keys() - outside.keys()):
