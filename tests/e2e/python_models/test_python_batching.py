@@ -46,10 +46,11 @@ sample = pd.DataFrame({"hours": [1.0, 2.0], "wage": [10.0, 20.0]})
 def predict(rows):
     return {"pay": rows.hours * rows.wage}
 """
-# Like Prophet, it sorts its rows. A sample of one row cannot show that.
+# Like Prophet, it sorts its rows. Without probes, a sample of one row cannot show that.
 SORTS = """
 import time
 sample = {"day": [1]}
+health_probes = False
 def predict(rows):
     time.sleep(0.005)
     return {"sales": sorted(100 * day for day in rows["day"])}
