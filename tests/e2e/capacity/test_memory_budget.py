@@ -161,7 +161,7 @@ class MemoryBudget(unittest.TestCase):
         grows = self.code(
             "grows",
             "import concurrent.futures, functools",
-            'table = functools.cache(lambda x: b"w" * (150 << 20 if x > 1 else 1))',
+            'table = functools.cache(lambda x: b"w" * (150 << 20 if x == 7 else 1))',
             "def size(x): return len(table(x))",
             "pool = concurrent.futures.ProcessPoolExecutor(1)",
             'def predict(rows): return {"y": [x for x in rows["x"] if pool.submit(size, x).result()]}',
