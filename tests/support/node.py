@@ -103,7 +103,7 @@ class Node:
         return done
 
     def query(self, sql):
-        return json.loads(self.run("query", sql, "-o", "json") or "[]")
+        return json.loads(self.run("query", sql, "-o", "json", "--allow-missing") or "[]")
 
     def details(self, model, label="v1"):
         """The facts about a version that a push does not print, one in each line."""

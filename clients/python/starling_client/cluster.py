@@ -244,11 +244,15 @@ class Cluster:
                 )
         return len(items)
 
-    def query(self, sql: str) -> "pandas.DataFrame":
-        """Runs SQL on the inference log. Nested columns become flat, such as `inputs.age`. It needs pyarrow."""
+    def query(self, sql: str, *, allow_missing: bool = False) -> "pandas.DataFrame":
+        """Runs SQL on the inference log. Nested columns become flat, such as `inputs.age`. It needs pyarrow.
+
+        It fails if the rows of a node cannot be read, unless `allow_missing` is true.
+        """
         import pyarrow.parquet
 
-        answer, headers = self._transport.post("/v1/query", {"sql": sql, "format": "parquet"})
+        options = {"allow_missing": True} if allow_missing else {}
+        answer, headers = self._transport.post("/v1/query", {"sql": sql, "format": "parquet", **options})
         if notes := headers["x-starling-notes"]:
             warnings.warn(notes, stacklevel=2)
         table = pyarrow.parquet.read_table(io.BytesIO(answer))

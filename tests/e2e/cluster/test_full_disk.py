@@ -85,7 +85,7 @@ class FullDisk(unittest.TestCase):
 
         def is_logged():
             node.post("/v1/models/large:predict", {"x": [1, 2]})
-            return "v1" in node.attempt("query", "SELECT version FROM large").stdout
+            return "v1" in node.attempt("query", "SELECT version FROM large", "--allow-missing").stdout
 
         eventually("a prediction is logged", is_logged)
         pushes = (self.push(node, "large", number) for number in range(1, VERSIONS_MAX))
@@ -193,7 +193,7 @@ class FullDisk(unittest.TestCase):
         eventually("it is counted", lambda: node.metric('starling_unrecorded_predictions_total{reason="disk"}') == 2)
         filling.unlink()
         self.assertEqual(node.infer("audited", ask)[0], 200)
-        command = [BINARY, "--server", node.server, "query", "SELECT model, count(*) AS count FROM predictions GROUP BY model ORDER BY model", "-o", "csv"]
+        command = [BINARY, "--server", node.server, "query", "SELECT model, count(*) AS count FROM predictions GROUP BY model ORDER BY model", "-o", "csv", "--allow-missing"]
         done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
         self.assertEqual(done.stdout, "model,count\naudited,2\nother,1\n", done.stderr)
         self.assertIn("2 predictions could not be recorded", done.stderr)

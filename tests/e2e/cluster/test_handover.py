@@ -62,7 +62,7 @@ class Cluster(unittest.TestCase):
 
     def ask(self, node, sql="SELECT DISTINCT kept.who AS who FROM m"):
         """Returns the sorted values of the first column, and the notes."""
-        done = node.attempt("query", sql, "-o", "json")
+        done = node.attempt("query", sql, "-o", "json", "--allow-missing")
         self.assertEqual(done.returncode, 0, done.stderr)
         return sorted(next(iter(row.values())) for row in json.loads(done.stdout or "[]")), done.stderr
 
@@ -253,7 +253,7 @@ class StandingCopies(Cluster):
         self.nodes.remove(owner)
         custodian.start_again()
         # These queries may copy the rows from the custodian before it has erased them.
-        rows = lambda node: node.attempt("query", "SELECT kept.who AS who FROM m", "-o", "json").stdout
+        rows = lambda node: node.attempt("query", "SELECT kept.who AS who FROM m", "-o", "json", "--allow-missing").stdout
         for node in (third, custodian):
             eventually(
                 "only the other row is left", lambda node=node: kept in (text := rows(node)) and erased not in text
@@ -404,7 +404,7 @@ class CopiesDuringErasure(Cluster):
             erasure = pool.submit(self.holder.attempt, "forget", "m", "--where", condition)
             eventually("the erasure waits", lambda: erasure.done() or is_awaited(Path("/proc/locks").read_text()))
             self.assertFalse(erasure.done() and erasure.result())
-            pool.submit(self.holder.attempt, "query", sql)
+            pool.submit(self.holder.attempt, "query", sql, "--allow-missing")
             eventually("the table is copied", lambda: stamp.exists() and self.copied_files(table))
             after_copy()
         return erasure.result()

@@ -180,7 +180,7 @@ class Restore(unittest.TestCase):
             (without_folders, 1, "before"),
         ]:
             self.predict(node, "afterwards")
-            done = node.attempt("query", "SELECT count(*) AS n FROM sum", "-o", "json")
+            done = node.attempt("query", "SELECT count(*) AS n FROM sum", "-o", "json", "--allow-missing")
             self.assertEqual(json.loads(done.stdout), [{"n": count}], done.stderr)
             self.assertRegex(" ".join(done.stderr.split()), rf"{period} \S+ may be missing, .*{second.node_id()}")
 

@@ -31,7 +31,7 @@ class LoggedPredictions(unittest.TestCase):
 
         def customers():
             sql = "SELECT parameters.customer AS customer FROM echo WHERE parameters.customer <> '' ORDER BY customer"
-            return [row["customer"] for row in json.loads(voter.run("query", sql, "-o", "json"))]
+            return [row["customer"] for row in json.loads(voter.run("query", sql, "-o", "json", "--allow-missing"))]
 
         eventually("it logs", lambda: predict("") == 200 and leaving.metric("starling_recorded_predictions_total"))
         self.assertEqual(predict("ada"), 200)

@@ -460,7 +460,7 @@ class Cluster(unittest.TestCase):
 
             def asked():
                 sql = "SELECT parameters.customer AS customer FROM digits ORDER BY customer"
-                command = [BINARY, "--server", first.server, "query", sql, "-o", "json"]
+                command = [BINARY, "--server", first.server, "query", sql, "-o", "json", "--allow-missing"]
                 done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
                 self.assertEqual(done.returncode, 0, done.stderr)
                 return [row["customer"] for row in json.loads(done.stdout)], done.stderr
@@ -478,6 +478,12 @@ class Cluster(unittest.TestCase):
             silent = f"node {lost.node_id()} is unavailable"
             customers, notes = eventually("its silence is noticed", lambda: (said := asked()) and silent in said[1] and said)
             self.assertEqual(customers, ["ada", "bob", "cay"])
+            for words in (["query"], ["run", "digits", "--to", "-", "--query"]):
+                done = first.attempt(*words, "SELECT inputs.* FROM digits")
+                self.assertEqual((done.returncode, done.stdout, "--allow-missing" in done.stderr), (3, "", True), done.stderr)
+            statuses = [first.post("/v1/query", {"sql": "FROM digits", "allow_missing": it})[0] for it in (False, True)]
+            self.assertEqual(statuses, [503, 200])
+            first.run("query", "SELECT count(*) FROM events")
             refused = forget()
             self.assertEqual((refused.returncode != 0, silent in refused.stderr), (True, True), refused.stderr)
             first.run("node", "remove", lost.node_id(), "--yes")

@@ -119,6 +119,7 @@ impl InferenceLog {
             sees_all: false,
             may_quote: false,
             keeps_nan: false,
+            requires_all_rows: false,
             events: None,
         };
         match self.record.query(query, |name| name == model).await {

@@ -48,6 +48,7 @@ impl InferenceLogInner {
             sees_all: false,
             may_quote: false,
             keeps_nan: true,
+            requires_all_rows: false,
             events: None,
         };
         self.query(query, |name| name == model).await?;

@@ -94,6 +94,8 @@ pub struct InferenceLogQuery {
     pub may_quote: bool,
     /// Whether a logged NaN stays NaN in the result, instead of becoming NULL. Filters treat it as NULL either way.
     pub keeps_nan: bool,
+    /// Whether the query fails if the rows of a node cannot be read now. Otherwise its notes say so.
+    pub requires_all_rows: bool,
     /// A file with the events of the cluster, if the query needs them.
     pub events: Option<PathBuf>,
 }
@@ -412,7 +414,8 @@ impl InferenceLogInner {
         labels: LabelAccess,
         is_allowed: impl Fn(&str) -> bool,
     ) -> Result<QueryInfo, InferenceLogError> {
-        let InferenceLogQuery { sql, format, out, sees_all, may_quote, keeps_nan, events } = query;
+        let InferenceLogQuery { sql, format, out, sees_all, may_quote, keeps_nan, requires_all_rows, events } =
+            query;
         let mut models = self.recorded_models(&[])?;
         models.retain(|model| is_allowed(model));
 
@@ -430,6 +433,11 @@ impl InferenceLogInner {
                 break (copied, notes, named);
             }
         };
+
+        let requires_all_rows = requires_all_rows && !tables_to_copy(&sql, named.as_deref()).is_empty();
+        if requires_all_rows && !notes.is_empty() {
+            return Err(incomplete(&notes.join("; ")));
+        }
 
         let missing = self.missing() + copied.missing;
         if missing > 0 {
@@ -452,7 +460,10 @@ impl InferenceLogInner {
         let hash_keys = hash_keys(&self.consensus);
         let task = LogWork::Query { sql, tables, labels, hash_keys, format, out, may_quote, keeps_nan };
         let reply = call_worker(&task).await;
-        notes.extend(self.note_on_deleted_copies(&copied));
+        match self.note_on_deleted_copies(&copied) {
+            Some(note) if requires_all_rows => return Err(incomplete(&note)),
+            note => notes.extend(note),
+        }
 
         // A table may seem not to exist because its rows are missing.
         let with_notes = |error| match error {
@@ -511,6 +522,13 @@ impl InferenceLogInner {
         }
         add_models_with_tables(logging.collect(), locations.iter())
     }
+}
+
+fn incomplete(reason: &str) -> InferenceLogError {
+    InferenceLogError::Failed(format!(
+        "{reason}. Try again later, or accept an incomplete result with `starling query --allow-missing` \
+         (`allow_missing` in REST and Python)"
+    ))
 }
 
 pub(super) fn add_models_with_tables(

@@ -14,6 +14,10 @@ pub(super) enum TableChoice {
 }
 
 impl TableChoice {
+    pub(super) fn is_empty(&self) -> bool {
+        matches!(self, Self::Only(tables) if tables.is_empty())
+    }
+
     pub(super) fn only(tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self::Only(tables.into_iter().map(Into::into).collect())
     }

@@ -43,7 +43,7 @@ pub(super) async fn query(
 ) -> Result<QueryFile, InferenceLogError> {
     let running = node.running().map_err(|starting| InferenceLogError::Failed(starting.to_string()))?;
     let format = request.format();
-    let QueryRequest { sql, keep_nan: keeps_nan, .. } = request;
+    let QueryRequest { sql, keep_nan: keeps_nan, require_all_rows: requires_all_rows, .. } = request;
     let timeout = timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX);
     let answer = async {
         // Other users of this machine must not read the predictions.
@@ -64,8 +64,16 @@ pub(super) async fn query(
         let labels = Box::pin(label_access(node, running, |name| models.have(name), &sql)).await;
 
         // Errors may quote logged data (`may_quote`), because they go to the sender of the query.
-        let log_query =
-            InferenceLogQuery { sql, format, out: out.clone(), sees_all, may_quote: true, keeps_nan, events };
+        let log_query = InferenceLogQuery {
+            sql,
+            format,
+            out: out.clone(),
+            sees_all,
+            may_quote: true,
+            keeps_nan,
+            requires_all_rows,
+            events,
+        };
         let may_see = |model: &str| models.have(model);
         let QueryInfo { rows, columns, mut notes } =
             running.inference_log.query(log_query, labels, may_see).await?;

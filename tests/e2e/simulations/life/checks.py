@@ -26,7 +26,7 @@ def complete_query(world, node, sql):
     """A query notes the nodes whose rows it lacks: for a moment after a restart, and for ever after a loss."""
 
     def attempt():
-        done = node.attempt("query", sql, "-o", "json")
+        done = node.attempt("query", sql, "-o", "json", "--allow-missing")
         require(done.returncode == 0, "`query` works", sql, done.stderr)
         notes, losses = re.subn(r"may be missing, because node \d+ was removed", "", " ".join(done.stderr.split()))
         require(losses == world.has_lost_node, "a query names a loss, and only a loss", sql, done.stderr)

@@ -39,6 +39,9 @@ pub struct QueryArgs {
     /// Time limit for the query, at most 10m
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = duration::wait)]
     timeout: Duration,
+    /// Succeed even if the rows of a node cannot be read
+    #[arg(long)]
+    allow_missing: bool,
 }
 
 pub async fn run(server: &str, args: QueryArgs) -> Result<(), CliError> {
@@ -47,7 +50,12 @@ pub async fn run(server: &str, args: QueryArgs) -> Result<(), CliError> {
             "Parquet is a binary format: write it to a file with > result.parquet".to_owned(),
         ));
     }
-    let query = QueryRequest { sql: args.sql, format: args.output.into(), keep_nan: false };
+    let query = QueryRequest {
+        sql: args.sql,
+        format: args.output.into(),
+        keep_nan: false,
+        require_all_rows: !args.allow_missing,
+    };
     execute(server, query, args.timeout, |chunk| {
         let mut stdout = std::io::stdout().lock();
         match stdout.write_all(chunk).and_then(|()| stdout.flush()) {

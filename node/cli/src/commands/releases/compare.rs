@@ -166,14 +166,23 @@ fn show(
 }
 
 /// Queries the inference log into a temporary file, which is deleted on drop. NaN values of the requests are
-/// preserved.
+/// preserved. For statistics, which the rows of the reachable nodes are enough for.
 pub(crate) async fn recorded(server: &str, sql: String) -> Result<NamedTempFile, CliError> {
+    query_to_file(server, QueryRequest { sql, ..QueryRequest::default() }).await
+}
+
+/// Like [`recorded`], but fails if the rows of a node cannot be read.
+pub(crate) async fn all_recorded(server: &str, sql: String) -> Result<NamedTempFile, CliError> {
+    query_to_file(server, QueryRequest { sql, require_all_rows: true, ..QueryRequest::default() }).await
+}
+
+async fn query_to_file(server: &str, request: QueryRequest) -> Result<NamedTempFile, CliError> {
     let file_error = |error: std::io::Error| {
         CliError::Local(format!("cannot create a temporary file for the logged rows: {error}"))
     };
     let mut file = tempfile::Builder::new().suffix(".parquet").tempfile().map_err(file_error)?;
     let write_chunk = |chunk: &[u8]| file.write_all(chunk).map_err(file_error);
-    let request = QueryRequest { sql, format: AnswerFormat::Parquet.into(), keep_nan: true };
+    let request = QueryRequest { format: AnswerFormat::Parquet.into(), keep_nan: true, ..request };
     query::execute(server, request, QUERY_TIMEOUT, write_chunk).await?;
     file.flush().map_err(file_error)?;
     Ok(file)

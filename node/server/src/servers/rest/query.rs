@@ -30,6 +30,8 @@ struct QueryBody {
     #[serde(default = "json")]
     format: AnswerFormat,
     timeout_seconds: Option<u64>,
+    #[serde(default)]
+    allow_missing: bool,
 }
 
 fn json() -> AnswerFormat {
@@ -63,7 +65,12 @@ pub(super) async fn answer(
         inference_log::query(
             &node,
             &auth.models,
-            QueryRequest { sql: query.sql, format: query.format.into(), keep_nan: false },
+            QueryRequest {
+                sql: query.sql,
+                format: query.format.into(),
+                keep_nan: false,
+                require_all_rows: !query.allow_missing,
+            },
             timeout,
         )
         .await

@@ -71,7 +71,7 @@ pub(super) fn is_user_initiated(headers: &HeaderMap) -> bool {
 
 async fn run(api: &AdminApi, sql: &str) -> Result<QueryResult, Status> {
     let api_request =
-        QueryRequest { sql: sql.to_owned(), format: AnswerFormat::Display.into(), keep_nan: false };
+        QueryRequest { sql: sql.to_owned(), format: AnswerFormat::Display.into(), ..QueryRequest::default() };
     answer::read(api.query(api_request).await?).await
 }
 
@@ -211,8 +211,9 @@ pub(crate) async fn file(
         let page = format!("{}{}", view.link(&["query"]), view.with("sql", sql));
         return Ok(Redirect::to(&page).into_response());
     }
-    let mut parts =
-        api.query(QueryRequest { sql: sql.to_owned(), format: format.into(), keep_nan: false }).await?;
+    let mut parts = api
+        .query(QueryRequest { sql: sql.to_owned(), format: format.into(), ..QueryRequest::default() })
+        .await?;
     // The first part has no bytes. If the query is invalid, its error arrives instead.
     parts.try_next().await?;
     let chunks = parts.filter_map(|part| ready(chunk(part)));

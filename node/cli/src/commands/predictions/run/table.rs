@@ -64,7 +64,7 @@ pub(super) async fn run_to_the_end(
 
     // `--query` without `--from` reads the inference log into a temporary file, which is deleted on return.
     let recorded = match args.query.take_if(|_| args.from.is_empty()) {
-        Some(query) => Some(compare::recorded(server, query).await?),
+        Some(query) => Some(compare::all_recorded(server, query).await?),
         None => None,
     };
     args.from.extend(recorded.iter().map(|file| file.path().display().to_string()));

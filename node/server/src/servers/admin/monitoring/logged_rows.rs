@@ -120,7 +120,7 @@ pub(super) async fn query<Row: DeserializeOwned>(
     sql: String,
 ) -> Result<(Vec<Row>, Vec<String>), Status> {
     let models = ModelPatterns::new(vec![model.to_owned()]);
-    let request = QueryRequest { sql, format: AnswerFormat::Json.into(), keep_nan: false };
+    let request = QueryRequest { sql, format: AnswerFormat::Json.into(), ..QueryRequest::default() };
     let mut result = Box::pin(inference_log::query(node, &models, request, None)).await?;
 
     let mut json = Vec::new();

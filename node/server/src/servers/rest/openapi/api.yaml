@@ -462,6 +462,7 @@ components:
         sql: { type: string, examples: ["SELECT 1 AS one"] }
         format: { type: string, enum: [json, csv, parquet, table], default: json }
         timeout_seconds: { type: integer, minimum: 1 }
+        allow_missing: { type: boolean, default: false, description: Succeed even if the rows of a node cannot be read. }
       additionalProperties: false
     Statistics:
       type: object
