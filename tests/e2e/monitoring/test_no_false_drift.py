@@ -131,7 +131,7 @@ class FromItself(unittest.TestCase):
         self.assertIn(sentence, node.run("get", "driftreferences", "earlier.v1", "-o", "json"))
         self.assertIn("starling drift earlier --version v1 --reference FILE", node.attempt("drift", "earlier").stderr)
         for events in (node.run("events", "-o", "json"), json.dumps(node.query("SELECT event FROM events"))):
-            self.assertEqual(("attached" in events, sentence in events), (True, False))
+            self.assertEqual(("garage" in events, "attached" in events, sentence in events), (True, False, False))
 
 
 if __name__ == "__main__":

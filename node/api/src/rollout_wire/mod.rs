@@ -5,6 +5,7 @@ mod from_wire;
 mod to_wire;
 
 pub use from_wire::arms_from_wire;
+use starling_connectors::contacts::outbox::CONTACT;
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::rollouts::spec::{Millis, OnFailure, OnInconclusive};
 use starling_proto::admin as wire;
@@ -23,6 +24,11 @@ pub fn with_stored_gates(plan: wire::RolloutSpec, stored: &[wire::RolloutGate]) 
         }
         _ => plan,
     }
+}
+
+/// The receivers of a rollout as others may see them. Anybody who knows a webhook's URL can post there.
+pub fn without_urls(receivers: &[String]) -> Vec<String> {
+    receivers.iter().map(|to| if to.starts_with(CONTACT) { to } else { "(hidden)" }.to_owned()).collect()
 }
 
 /// Converts a plan to a message. `name` returns the name of a version in messages.

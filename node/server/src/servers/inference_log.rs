@@ -7,13 +7,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
-use starling_monitoring::inference_log::drift::drift_words::displayed_event;
 use starling_monitoring::inference_log::node_log::{InferenceLogError, InferenceLogQuery, QueryInfo};
 use starling_proto::admin::QueryRequest;
 use tempfile::TempDir;
 use tokio::fs::File;
 
-use super::admin::{EventFilter, lost_text, page};
+use super::admin::{EventFilter, displayed_event, lost_text, page};
 use super::auth::auth_context::ModelPatterns;
 use crate::node::{Node, RunningNode};
 use crate::quality::label_access;

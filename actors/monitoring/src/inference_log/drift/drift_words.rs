@@ -1,11 +1,12 @@
 //! Keeps personal text out of drift references. A category that may be a sentence or a name is stored as a digest, and
-//! the audit log hides those that earlier releases have stored.
+//! the audit log shows no category.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::mem::take;
 
 use sha2::{Digest, Sha256};
-use starling_domain::{Event, ResourceEvent, ResourceKey};
+use starling_domain::ResourceKey;
 use starling_resources::Kind;
 use starling_resources::document::spec;
 
@@ -46,7 +47,7 @@ impl ReferenceColumn {
         if !self.hashed.is_empty() {
             let unnamed = current.filter(|name| !self.categories.contains_key(*name));
             let mut names = BTreeMap::from_iter(unnamed.map(|name| (digest(salt, name), name.clone())));
-            for (digest, count) in std::mem::take(&mut self.hashed) {
+            for (digest, count) in take(&mut self.hashed) {
                 self.categories
                     .insert(names.remove(&digest).unwrap_or_else(|| format!("(unnamed {digest})")), count);
             }
@@ -59,28 +60,17 @@ impl ReferenceColumn {
     }
 }
 
-/// A document as the audit log shows it.
+/// A document as the audit log shows it. It outlives the reference, so it names no category.
 pub fn displayed_document<'a>(key: &ResourceKey, document: &'a str) -> Cow<'a, str> {
     if key.kind.as_str() != DriftReference::NAME {
         return document.into();
     }
     let Some(mut reference) = spec::<DriftReference>(document) else { return document.into() };
-    let is_word = |name: &str| name.len() <= TOKEN_BYTES_MAX && !name.contains(char::is_whitespace);
-    let hidden: usize = reference.columns.values_mut().map(|column| column.hide_names(is_word, None)).sum();
-    if hidden == 0 { document.into() } else { reference.document().into() }
-}
-
-/// An event as the audit log shows it.
-pub fn displayed_event(event: &Event) -> Cow<'_, Event> {
-    if let Event::Resource(ResourceEvent::ResourcePut { key, document }) = event
-        && let Cow::Owned(formatted) = displayed_document(key, document)
-    {
-        return Cow::Owned(Event::Resource(ResourceEvent::ResourcePut {
-            key: key.clone(),
-            document: formatted.into(),
-        }));
+    for column in reference.columns.values_mut() {
+        column.other += take(&mut column.categories).values().sum::<u64>();
+        column.other += take(&mut column.hashed).values().sum::<u64>();
     }
-    Cow::Borrowed(event)
+    reference.document().into()
 }
 
 #[cfg(test)]

@@ -37,6 +37,7 @@ use starling_proto::admin::*;
 use tonic::{Request, Response, Result, Status, Streaming};
 use uuid::Uuid;
 
+pub(super) use self::events::displayed::displayed_event;
 pub(super) use self::events::pages::{EventFilter, lost_text, page};
 pub(crate) use self::events::recent_changes::ChangeCache;
 use self::monitoring::{

@@ -1,6 +1,7 @@
 //! Streams the event history in pages. With `follow`, the stream continues until the client disconnects or
 //! the node stops. With `newest`, it goes backwards.
 
+pub(crate) mod displayed;
 mod event_scope;
 mod event_text;
 pub(crate) mod pages;
@@ -14,12 +15,12 @@ use starling_api::route_out;
 use starling_control::catalog::find_kind;
 use starling_domain::rollouts::Weights;
 use starling_domain::{Event, EventClass, LogIndex, Ordinal, State};
-use starling_monitoring::inference_log::drift::drift_words::displayed_event;
 use starling_proto::admin::{EventRecord, EventsRequest};
 use starling_raft::log::history::{HistoryGap, HistoryPage, HistoryRecord};
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
+use self::displayed::displayed_event;
 use self::event_text::{about, describe, model_of, new_weights};
 use self::pages::{EventFilter, HISTORY_LOST, lost_text, lost_time_us, page, page_back};
 use super::{ResponseStream, streams};

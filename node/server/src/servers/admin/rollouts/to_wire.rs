@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_api::rollout_wire::{gate_to_wire, guardrail_to_wire, spec_to_wire, stage_to_wire};
+use starling_api::rollout_wire::{
+    gate_to_wire, guardrail_to_wire, spec_to_wire, stage_to_wire, without_urls,
+};
 use starling_api::route_out::label;
-use starling_domain::rollouts::{Measure, RolloutOutcome, RolloutPhase, Weights};
+use starling_domain::rollouts::{Measure, RolloutOutcome, RolloutPhase, RolloutSpec, Weights};
 use starling_domain::{Model, Ordinal, Rollout, State};
 use starling_proto::admin as wire;
 use starling_rollouts::rollout::{
@@ -71,7 +73,7 @@ pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
     };
     wire::Rollout {
         name: rollout.name.to_string(),
-        spec: Some(spec_to_wire(&rollout.spec, |ordinal| labels.label(*ordinal))),
+        spec: Some(displayed_spec(labels, &rollout.spec)),
         phase: phase.into(),
         ending: ending.into(),
         why: reason,
@@ -89,6 +91,11 @@ pub(super) fn rollout(state: &State, rollout: &Rollout) -> wire::Rollout {
         evidence: labels.measures(&rollout.evidence),
         ..wire::Rollout::default()
     }
+}
+
+fn displayed_spec(labels: VersionLabels<'_>, spec: &RolloutSpec) -> wire::RolloutSpec {
+    let webhooks = without_urls(&spec.webhooks);
+    wire::RolloutSpec { webhooks, ..spec_to_wire(spec, |ordinal| labels.label(*ordinal)) }
 }
 
 fn stages(labels: VersionLabels<'_>, rollout: &Rollout) -> Vec<wire::RolloutStage> {
@@ -111,7 +118,7 @@ pub(super) fn dry_run(state: &State, dry_run: &DryRun) -> wire::DryRunRolloutRes
     let labels = VersionLabels::from_model(state, dry_run.spec.model.as_str());
     let stages = dry_run.stages.iter();
     wire::DryRunRolloutResponse {
-        spec: Some(spec_to_wire(&dry_run.spec, |ordinal| labels.label(*ordinal))),
+        spec: Some(displayed_spec(labels, &dry_run.spec)),
         stages: stages.map(|stage| stage_to_wire(stage, |ordinal| labels.label(ordinal))).collect(),
         gates: dry_run.gates.iter().map(|one| gate(labels, one)).collect(),
         would: Some(next_step(&dry_run.would)),
