@@ -72,6 +72,12 @@ pub fn decide(
         return Err(StartError::Conflict(reason.to_owned()));
     }
 
+    if existing.is_none()
+        && let Some(reason) = backfill_refusal(resource, job, &runs, &wanted)
+    {
+        return Err(StartError::Conflict(format!("{key} {reason}")));
+    }
+
     let mut run = wanted;
 
     // A run with the requested id is joined, restarted or resumed if possible. Otherwise a new run is created below.
@@ -177,14 +183,46 @@ fn wanted_run(
     Ok(Run { model, at: format_time(at), day, is_dated, run_id, asked: format_time(now), ..Run::default() })
 }
 
+/// The texts that select the rows that a job reads.
+fn input_texts(job: &Job) -> impl Iterator<Item = &String> {
+    job.from.as_slice().iter().chain(job.sql_with_placeholders().map(|(_, sql)| sql))
+}
+
+fn has_placeholder(job: &Job, text: &str) -> bool {
+    job.fill(text, &Run::default()) != text
+}
+
+/// Refuses to go back in time if only the input or only the output follows the date. The job's name is put before
+/// the text.
+fn backfill_refusal(
+    resource: &Resource,
+    job: &Job,
+    runs: &[StoredRun],
+    wanted: &Run,
+) -> Option<&'static str> {
+    let later = runs.iter().map(|stored| &stored.run).rfind(|run| {
+        run.state == RunStage::Done && run.revision == resource.revision.get() && run.at > wanted.at
+    })?;
+    let differs = |text: &String| job.fill(text, later) != job.fill(text, wanted);
+    if differs(&job.to) {
+        (!input_texts(job).any(|text| has_placeholder(job, text))).then_some(
+            "has run for a later date, and would write today's rows under the earlier one; put a placeholder such as \
+             {date} in `from`, `query` or `where`, or score that date's rows with `starling run`",
+        )
+    } else {
+        (job.write == Some(Write::Replace) && input_texts(job).any(differs)).then_some(
+            "would replace the output of a later date; put a partition such as dt={date} at the end of `to`, or score \
+             the earlier date with `starling run`",
+        )
+    }
+}
+
 /// Warns if the requested date has no effect on what the job reads, or on which output it replaces.
 /// The job's name is put before the text.
 fn ignored_date_warning(job: &Job) -> Option<String> {
-    let has_placeholder = |text: &String| job.fill(text, &Run::default()) != *text;
-    let mut input_texts = job.from.as_slice().iter().chain(job.sql_with_placeholders().map(|(_, sql)| sql));
-    if !input_texts.any(has_placeholder) {
+    if !input_texts(job).any(|text| has_placeholder(job, text)) {
         Some("reads the same rows for every date, because it has no placeholder such as {date} in `from`, `query` or `where`".to_owned())
-    } else if job.write == Some(Write::Replace) && !has_placeholder(&job.to) {
+    } else if job.write == Some(Write::Replace) && !has_placeholder(job, &job.to) {
         Some(format!(
             "replaces {} in every run, whatever its date; a partition such as dt={{date}} at the end of `to` keeps each",
             job.to

@@ -167,6 +167,21 @@ class JobRuns(JobTest):
         )
         self.assertNotIn("2026-12-28", self.node.attempt("status").stdout)
 
+    def test_a_job_that_has_the_date_on_one_side_only_does_not_go_back_in_time(self):
+        fixed = {"from": f"{self.lake}/in/2026-12-27/"}
+        for job, spec, refusal in [
+            ("latest", {"to": f"{self.lake}/latest/"}, "would replace the output of a later date"),
+            ("snapshot", {"to": f"{self.lake}/snapshot/{{date}}/", **fixed}, "today's rows under the earlier one"),
+        ]:
+            with self.subTest(job):
+                self.declare(job, write="replace", **spec)
+                for day in ("2026-12-26", "2026-12-27", "2026-12-27"):
+                    self.node.run("job", "run", job, "--for", day, "--wait")
+                status, answer = self.start(job, **{"for": "2026-12-26"})
+                self.assertEqual((status, refusal in answer["error"]), (409, True), answer)
+                self.declare(job, write="replace", to=f"{self.lake}/{job}-dated/{{date}}/")
+                self.node.run("job", "run", job, "--for", "2026-12-26", "--wait")
+
     def test_a_waiting_run_is_cancelled_and_bad_requests_start_nothing(self):
         self.declare("stuck", to="/not/a/place/", write="replace")
         self.assertIn("{date}", self.start("stuck", **{"for": "2026-12-26", "runId": "a"})[1]["warning"])
