@@ -208,8 +208,8 @@ class FilesOfOtherPrograms(unittest.TestCase):
     def test_workbooks(self):
         with pandas.ExcelWriter(folder / "book.xlsx") as book:
             TABLE.to_excel(book, sheet_name="March", index=False)
-            TABLE.to_excel(book, sheet_name="April", index=False)
-        self.assertIn("only its sheet March is read; the others with rows are April", self.expect("book.xlsx"))
+            TABLE[["town"]].to_excel(book, sheet_name="Towns", index=False)
+        self.assertIn("only its sheet March is read; the others with rows are Towns", self.expect("book.xlsx"))
 
     def test_a_table_behind_a_cover_sheet_is_found_and_another_can_be_chosen(self):
         with pandas.ExcelWriter(folder / "covered.xlsx") as book:
@@ -217,8 +217,10 @@ class FilesOfOtherPrograms(unittest.TestCase):
             cover.to_excel(book, sheet_name="About", index=False, header=False)
             TABLE.to_excel(book, sheet_name="March", index=False)
             TABLE[:1].to_excel(book, sheet_name="April", index=False)
-        self.assertIn("only its sheet March is read; the others with rows are About, April; --csv sheet=", self.expect("covered.xlsx"))
         saved = (folder / "covered.xlsx").read_bytes()
+        _, remarks = run("fee", saved, code=2)
+        self.assertIn("only its sheet March is read; the others with rows are About, April; --csv sheet=", remarks)
+        self.assertIn("several sheets have the same columns; choose one with --csv sheet=NAME", remarks)
         self.assertEqual(len(rows("fee", saved, "--csv", "sheet=April")[0]), 1)
         _, remarks = run("fee", saved, "--csv", "sheet=May", code=2)
         self.assertIn("it has no sheet 'May' with rows; its sheets with rows are About, March, April", remarks)

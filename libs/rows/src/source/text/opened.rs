@@ -29,6 +29,8 @@ pub(in crate::source) struct OpenedText {
     pub complete: bool,
     /// The text was made from a sheet of a workbook.
     pub is_workbook: bool,
+    /// Another sheet has the same columns, and the user has chosen none.
+    pub has_equal_sheet: bool,
     /// Hint for the user about how the file is read.
     pub note: Option<String>,
     rest: ByteSource,
@@ -47,18 +49,29 @@ impl OpenedText {
     pub(in crate::source) fn new(source: ByteSource, form: &CsvFormatOptions) -> io::Result<Self> {
         let (head, source) = peek(decompressed(source)?, MARK_BYTES)?;
         let is_workbook = workbook::is_workbook(&head);
-        let (source, note) = match source {
-            source if is_workbook => sheet(source, form.sheet.as_deref())?,
+        let (source, note, has_equal_sheet) = match source {
+            source if is_workbook => {
+                let book = workbook::as_csv(source, form.sheet.as_deref())?;
+                let note = if form.sheet.is_none() { other_sheets_note(&book) } else { None };
+                (book.csv, note, book.is_ambiguous)
+            }
             _ if form.sheet.is_some() => {
                 let reason = "--csv sheet names a sheet, but this file is not a workbook";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
             }
-            source => (Box::new(utf8(source, form.encoding)) as ByteSource, None),
+            source => (Box::new(utf8(source, form.encoding)) as ByteSource, None, false),
         };
         let mut rest = objects_on_lines::on_lines(with_line_feeds(source)?)?;
         let mut sample = Vec::new();
         rest.by_ref().take(SAMPLE_BYTES).read_to_end(&mut sample)?;
-        Ok(Self { complete: (sample.len() as u64) < SAMPLE_BYTES, sample, is_workbook, note, rest })
+        Ok(Self {
+            complete: (sample.len() as u64) < SAMPLE_BYTES,
+            sample,
+            is_workbook,
+            has_equal_sheet,
+            note,
+            rest,
+        })
     }
 
     /// The entire text from its beginning, including the sample.
@@ -117,18 +130,11 @@ fn decompressed(source: ByteSource) -> io::Result<ByteSource> {
     })
 }
 
-/// Converts a sheet of a workbook to CSV.
-fn sheet(source: ByteSource, name: Option<&str>) -> io::Result<(ByteSource, Option<String>)> {
-    let Workbook { csv, sheet, others } = workbook::as_csv(source, name)?;
-    let others = match &others[..] {
-        _ if name.is_some() => return Ok((csv, None)),
-        [] => return Ok((csv, None)),
-        others => others.join(", "),
-    };
-    let note = format!(
-        "only its sheet {sheet} is read; the others with rows are {others}; --csv sheet=NAME chooses another"
-    );
-    Ok((csv, Some(note)))
+fn other_sheets_note(Workbook { sheet, others, .. }: &Workbook) -> Option<String> {
+    (!others.is_empty()).then(|| {
+        let others = others.join(", ");
+        format!("only its sheet {sheet} is read; the others with rows are {others}; --csv sheet=NAME chooses another")
+    })
 }
 
 /// Replaces the line ends of old Macintosh files, so that their lines can be counted and sampled.

@@ -579,6 +579,11 @@ impl Scan {
     ) -> Result<bool, RowsError> {
         let inner = &*self.inner;
         let name = &self.inner.origins.files[current.index];
+        if text.has_equal_sheet && self.needed_keys.feed_a_model() {
+            let reason = "several sheets have the same columns; choose one with --csv sheet=NAME (`csv.sheet` in a job)";
+            return Err(RowsError::file(name, reason));
+        }
+
         let dialect = match (dialect(&text, &[], &inner.form, name)?, current.file) {
             // Later values may show the decimal mark, as they did when the types were decided.
             (first, Some(file))

@@ -1,7 +1,7 @@
 //! Reads Excel and OpenDocument workbooks as CSV text. Only one sheet is read.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Cursor, Read, Seek};
@@ -40,6 +40,8 @@ pub(in crate::source) struct Workbook {
     pub sheet: String,
     /// Names of the other sheets that have rows.
     pub others: Vec<String>,
+    /// Whether no sheet was named, and another visible one has the same header.
+    pub is_ambiguous: bool,
 }
 
 /// Whether a file with this beginning is a workbook. Other ZIP archives look the same and are refused by
@@ -73,6 +75,8 @@ pub(in crate::source) fn as_csv(source: ByteSource, wanted: Option<&str>) -> io:
         }
     };
 
+    let is_ambiguous =
+        wanted.is_none() && chosen.is_some_and(|chosen| is_repeated(&mut book, &sheets[chosen..]));
     let mut others: Vec<String> = sheets.into_iter().map(|sheet| sheet.name).collect();
     let no_rows = || invalid("no sheet of the workbook has rows");
     if others.is_empty() {
@@ -87,7 +91,26 @@ pub(in crate::source) fn as_csv(source: ByteSource, wanted: Option<&str>) -> io:
     let sheet = others.remove(chosen);
     let extent = Extent::new(&mut book, &sheet)?.ok_or_else(no_rows)?;
     let csv = write_temp_csv(&mut book, &sheet, extent)?;
-    Ok(Workbook { csv: Box::new(csv), sheet, others })
+    Ok(Workbook { csv: Box::new(csv), sheet, others, is_ambiguous })
+}
+
+/// Whether another visible sheet has the header of the first.
+fn is_repeated(book: &mut Book, sheets: &[Sheet]) -> bool {
+    let [first, others @ ..] = sheets else { return false };
+    let mut visible = others.iter().filter(|sheet| sheet.visible == SheetVisible::Visible).peekable();
+    let names = visible.peek().and_then(|_| header(book, &first.name));
+    names.is_some() && visible.any(|sheet| header(book, &sheet.name) == names)
+}
+
+/// The names in the first of the widest rows at the top, which skips a title.
+fn header(book: &mut Book, sheet: &str) -> Option<BTreeSet<String>> {
+    let mut rows: BTreeMap<u32, BTreeSet<String>> = BTreeMap::new();
+    let visited = visit(book, sheet, |row, _, text| {
+        rows.entry(row).or_default().insert(text.trim().to_lowercase());
+        Ok(rows.len() <= COVER_ROWS_MAX)
+    });
+    visited.ok()?;
+    rows.into_values().rev().max_by_key(BTreeSet::len)
 }
 
 /// Whether the sheet has only a title, notes or details such as `Author: Ada`, and no table.
