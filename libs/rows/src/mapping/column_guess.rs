@@ -97,7 +97,7 @@ impl ColumnGuess {
     }
 }
 
-/// What the model calls the value of an input that takes one.
+/// The feature name of an input with one value.
 fn feature_name(input: &ColumnSpec) -> &str {
     input.column_names.first().unwrap_or(&input.name)
 }
