@@ -92,6 +92,7 @@ class Cluster:
         monitor: Any = False,
         requirements: Iterable[str] | None = None,
         code: "Iterable[str | os.PathLike[str]] | None" = None,
+        tables: Any = (),
         threshold: float | None = None,
         notes: Mapping[str, object] | None = None,
         **options: Any,
@@ -100,7 +101,8 @@ class Cluster:
 
         An object needs `sample`, such as its training rows, of which 100 are uploaded. `monitor=True` turns on the
         inference log, and sets the drift reference from `sample`; it may also be another table. `requirements` and
-        `code` replace the packages and the files that are found. Further keywords are flags of the command.
+        `code` replace the packages and the files that are found. `tables` lists the lookup tables that a function may
+        upload whole. Further keywords are flags of the command.
 
         A PyTorch network is converted to ONNX unless `engine="python"`. A list in `classes` adds the output `label`.
         `predict` returns the outputs in `json_outputs` as lists and dicts, and not as strings of JSON.
@@ -108,7 +110,7 @@ class Cluster:
         With `threshold=0.3`, `label` is the second class if its score is at least 0.3. `notes` are kept with the
         version for good, together with the git commit and the sample's hash.
         """
-        options |= {"threshold": threshold, "notes": notes}
+        options |= {"tables": tables, "threshold": threshold, "notes": notes}
         return self._upload(["model", "push"], name, model, sample, monitor, requirements, code, options)
 
     def release(
@@ -120,6 +122,7 @@ class Cluster:
         monitor: Any = False,
         requirements: Iterable[str] | None = None,
         code: "Iterable[str | os.PathLike[str]] | None" = None,
+        tables: Any = (),
         threshold: float | None = None,
         notes: Mapping[str, object] | None = None,
         canary: float | None = None,
@@ -129,7 +132,7 @@ class Cluster:
 
         `canary=10` gives the version 10% of the traffic until `promote` or `rollback`.
         """
-        options |= {"threshold": threshold, "notes": notes}
+        options |= {"tables": tables, "threshold": threshold, "notes": notes}
         with tempfile.TemporaryDirectory(prefix="starling-") as folder:
             if canary is not None:
                 if options.get("template") or options.get("wait"):
@@ -371,6 +374,8 @@ class Cluster:
         from .chains import is_path
 
         model, threshold = thresholds.split(model, options.pop("threshold"))
+        if not isinstance(tables := options.pop("tables"), (list, tuple)):
+            tables = [tables]
         if notes := options.pop("notes"):
             options["note"] = [f"{name}={'' if text is None else text}" for name, text in notes.items()]
         if not isinstance(names := options.get("json_outputs"), str | None):
@@ -388,9 +393,9 @@ class Cluster:
             if has_object and (type(model) is list or inspection.is_network(model)):
                 from . import networks
 
-                saved = networks.save(model, sample, folder, requirements, code, self._program(), options)
+                saved = networks.save(model, sample, folder, requirements, code, self._program(), tables, options)
             elif has_object:
-                saved = saving.save(model, sample, folder, requirements, code, self._program())
+                saved = saving.save(model, sample, folder, requirements, code, self._program(), tables=tables)
             elif requirements is not None or code is not None:
                 raise InvalidRequest(
                     "`requirements` and `code` are for an object; put such files into the model's folder"

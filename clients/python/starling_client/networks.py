@@ -35,11 +35,20 @@ CHECK_SAMPLE = (
 
 
 def save(
-    model: Any, sample: Any, folder: Path, requirements: Any, code: Any, program: Binary, options: dict[str, Any]
+    model: Any,
+    sample: Any,
+    folder: Path,
+    requirements: Any,
+    code: Any,
+    program: Binary,
+    tables: Any,
+    options: dict[str, Any],
 ) -> Saved:
     """`model` is a network, or a list of steps. Removes the keywords from `options` that are not flags here."""
     *steps, net = model if isinstance(model, list) and model else [model]
-    save_object = partial(saving.save, folder=folder, requirements=requirements, code=code, program=program)
+    save_object = partial(
+        saving.save, folder=folder, requirements=requirements, code=code, program=program, tables=tables
+    )
     if not is_network(net) or steps and any(chains.is_embedder(step) or chains.is_path(step) for step in model):
         return chains.save(model, sample, folder, save_object)
     if chains.is_embedder(net) and not isinstance(sample, Mapping):

@@ -93,10 +93,11 @@ class Saved:
 class Saver(cloudpickle.Pickler):  # type: ignore[misc]
     """Refuses or warns of data that goes along. cloudpickle stores the whole of each variable that a function uses."""
 
-    named: tuple[Any, ...] = ()
-
-    def __init__(self, file: Any) -> None:
+    def __init__(self, file: Any, tables: Sequence[Any]) -> None:
         super().__init__(file)
+        # The user has chosen to upload these.
+        self.chosen = tuple(itertools.islice(contents(tables), SEARCHED_VALUES_MAX))
+        self.named = self.chosen
         self.arrow_arrays: list[Any] = []
 
     def reducer_override(self, saved: Any) -> Any:
@@ -123,7 +124,7 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
             return saved.with_columns(list(map(arrow_data.compact_series, saved))).__reduce_ex__(self.proto)
         if isinstance(saved, functools.partial):
             for name, value in [*(("args", value) for value in saved.args), *saved.keywords.items()]:
-                refuse_large_table("a partial function", name, value)
+                refuse_large_table("a partial function", name, value, self.chosen)
         reduced = super().reducer_override(saved)
         if isinstance(saved, types.FunctionType) and reduced is not NotImplemented and not is_of_client(saved):
             code = saved.__code__
@@ -133,9 +134,9 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
             for name, cell in zip(code.co_freevars, saved.__closure__ or (), strict=True):
                 with contextlib.suppress(ValueError):
                     used[name] = cell.cell_contents
-            for name in (name for name, value in used.items() if is_data(value)):
+            for name in (name for name, value in used.items() if is_data(value, self.chosen)):
                 if inspection.is_own(code.co_filename):
-                    refuse_large_table(f"`{saved.__name__}`", name, used[name])
+                    refuse_large_table(f"`{saved.__name__}`", name, used[name], self.chosen)
                 warnings.warn(f"`{saved.__name__}` uses `{name}`, so all of its data is uploaded", stacklevel=1)
                 self.named += (used[name],)
         return reduced
@@ -158,13 +159,13 @@ def globals_in(code: types.CodeType) -> Iterator[str]:
         yield from globals_in(inner) if isinstance(inner, types.CodeType) else ()
 
 
-def refuse_large_table(function: str, name: str, value: Any) -> None:
-    rows = max(map(table_rows, itertools.islice(contents(value), SEARCHED_VALUES_MAX)))
+def refuse_large_table(function: str, name: str, value: Any, chosen: Sequence[Any]) -> None:
+    rows = max(map(table_rows, itertools.islice(contents(value, chosen), SEARCHED_VALUES_MAX)), default=0)
     if rows > LOOKUP_ROWS_MAX:
         raise InvalidRequest(
             f"{function} uses `{name}`, so a table of {rows} rows would be uploaded with it. Compute what it needs "
             "outside of the function, such as a column's mean, and use only the result. If the nodes need all rows, as "
-            f"of a lookup table, set `lookup = types.SimpleNamespace(table={name})`, and use `lookup.table` instead"
+            "of a lookup table, add the table to the push's `tables=[...]`"
         )
 
 
@@ -177,10 +178,12 @@ def table_rows(value: Any) -> int:
     return 0 if is_mapping else len(value)
 
 
-def contents(value: Any) -> Iterator[Any]:
+def contents(value: Any, skipped: Sequence[Any] = ()) -> Iterator[Any]:
     """The value, and the first values inside of its lists, dicts and partial functions. A cycle makes it endless."""
     found = [value]
     for one in found:
+        if any(one is other for other in skipped):
+            continue
         yield one
         if isinstance(one, functools.partial):
             found += [one.args, one.keywords]
@@ -188,8 +191,8 @@ def contents(value: Any) -> Iterator[Any]:
             found += itertools.islice(one.values() if isinstance(one, dict) else one, DATA_VALUES_MIN)
 
 
-def is_data(value: Any) -> bool:
-    return any(count >= DATA_VALUES_MIN for count in itertools.accumulate(map(value_count, contents(value))))
+def is_data(value: Any, skipped: Sequence[Any] = ()) -> bool:
+    return any(count >= DATA_VALUES_MIN for count in itertools.accumulate(map(value_count, contents(value, skipped))))
 
 
 def value_count(value: Any) -> int:
@@ -213,6 +216,7 @@ def save(
     program: Binary,
     has_predictions: bool = True,
     first_step: Any = None,
+    tables: Sequence[Any] = (),
 ) -> Saved:
     """`first_step` is the transformer to which a function passes its rows."""
     if is_state_dict(model):
@@ -228,7 +232,7 @@ def save(
     unused = unused_columns.find(model if first_step is None else first_step, table)
     notes = []
     if callable(model) and not method:
-        if isinstance(model, functools.partial) and is_data(model):
+        if isinstance(model, functools.partial) and is_data(model, tables):
             warnings.warn("all of the data in the function's arguments is uploaded", stacklevel=1)
         function = model if table is sample else adapters.converting(model, adapters.restorer(sample))
         function, table = frames.for_tables(function, table)
@@ -237,14 +241,14 @@ def save(
         model, table = adapters.adapted(model, sample, unused)
         notes.append(f"The model needs its rows in the types of {frames.library_of(sample)}, so it runs in Python.")
     rows = write_sample(table, folder / "sample.json", unused)
-    write_pickle(model, folder / PICKLE, title)
+    write_pickle(model, folder / PICKLE, title, tables)
     had_torch = "torch" in sys.modules
     training_mode.check(lambda: plain_answers(model, rows), is_close)
     with explained(failure, USE_FUNCTION):
         answers = inspection.answers_of(model, rows)
         if any(frames.library_of(values) == "polars" for values in answers.values()):
             model = adapters.with_methods(model, lambda one: adapters.converting(one, lambda rows: rows))
-            write_pickle(model, folder / PICKLE, title)
+            write_pickle(model, folder / PICKLE, title, tables)
         if has_predictions:
             write_predictions(plain_outputs(answers), plain_answers(model, rows), folder / "sample-predictions.jsonl")
     if not had_torch:
@@ -305,10 +309,10 @@ def is_state_dict(value: Any) -> bool:
     return isinstance(value, dict) and any(hasattr(one, "detach") or is_state_dict(one) for one in value.values())
 
 
-def write_pickle(model: Any, path: Path, title: str) -> None:
+def write_pickle(model: Any, path: Path, title: str, tables: Sequence[Any] = ()) -> None:
     advice = "Push a function of the rows from a module of your project, and let that module load or create the object"
     with open(path, "wb") as file, explained(f"pickling {title} failed", advice):
-        saver = Saver(file)
+        saver = Saver(file, tables)
         saver.dump(model)
     arrow_data.refuse_unused_values(saver.arrow_arrays, title)
 

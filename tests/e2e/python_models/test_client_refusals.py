@@ -143,8 +143,8 @@ TRAIN = pd.DataFrame({"x": range(5000), "email": [f"p{number}@example.com" for n
 
 @pytest.fixture
 def pickled(tmp_path):
-    def written(model):
-        saving.write_pickle(model, tmp_path / "model.pkl", "the model")
+    def written(model, *tables):
+        saving.write_pickle(model, tmp_path / "model.pkl", "the model", tables)
         return (tmp_path / "model.pkl").read_bytes()
 
     return written
@@ -155,16 +155,17 @@ def pickled(tmp_path):
 )
 def test_a_function_that_uses_a_large_table_is_refused(pickled, train):
     for model in (lambda rows: len(train), lambda rows, train=train: rows, functools.partial(print, train=train)):
-        with pytest.raises(InvalidRequest, match=r"uses `train`, .* 5000 rows.*SimpleNamespace\(table=train\)"):
-            pickled(model)
+        with pytest.raises(InvalidRequest, match=r"uses `train`, .* 5000 rows.*`tables=\[\.\.\.\]`"):
+            pickled(model, TRAIN.copy())
 
 
+@pytest.mark.filterwarnings("error::UserWarning")
 def test_both_remedies_for_a_large_table_work(pickled):
     mean = TRAIN["x"].mean()
     assert b"example.com" not in pickled(lambda rows: rows.x - mean)
-    lookup = types.SimpleNamespace(table=TRAIN)
-    with pytest.warns(UserWarning, match="holds a table of 5000 rows"):
-        assert b"p4999@example.com" in pickled(lambda rows: rows.merge(lookup.table))
+    splits = {"train": TRAIN}
+    for named in (TRAIN, splits):
+        assert b"p4999@example.com" in pickled(lambda rows: rows.merge(splits["train"]), named)
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
