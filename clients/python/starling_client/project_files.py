@@ -1,6 +1,10 @@
 """Chooses the modules and other files of a project that are pushed with an object, and their paths in the version."""
 
+import bz2
+import contextlib
+import gzip
 import json
+import lzma
 import os
 import re
 import shutil
@@ -22,6 +26,9 @@ SAVED_MODEL = re.compile(
     r"\.(pkl|pickle|cloudpickle|dill|joblib|sav|skops|pt|pth|pt2|ckpt|safetensors|onnx|keras|ubj|cbm)"
     r"(\.(gz|bz2|xz|lzma|lz4|z))?$"
 )
+# A pickle begins with the class of its object.
+PICKLED_TABLE = re.compile(rb"(?s).{0,16}(pandas|polars)[\w.]*.{1,3}(DataFrame|Series)[\x94\n]")
+OPENERS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 INSTALLED = ("site-packages", "dist-packages", ".dist-info", ".egg-info")
 # No version has these.
 TOOL_FOLDERS = {"__pycache__", ".git", ".venv"}
@@ -50,7 +57,7 @@ class ProjectFiles:
                         found.append((name, file))
                     elif file.suffix not in NO_DATA and not is_hidden(name):
                         unopened.setdefault(module, []).append(file)
-            found += [(name, file) for name, file in self.read.items() if SAVED_MODEL.search(name.name.lower())]
+            found += [(name, file) for name, file in self.read.items() if is_saved_model(file)]
         else:
             found = [entry for path in self.named for entry in self.files_named_by(path)]
         for name, file in without_ignored(program, found, chosen=set() if code is None else set(self.named)):
@@ -139,6 +146,14 @@ class ProjectFiles:
             f"or training data. To upload them, pass code={code}. Also name any file that a library opens in C, such "
             "as a Parquet file, because the push cannot detect those."
         )
+
+
+def is_saved_model(file: Path) -> bool:
+    if not SAVED_MODEL.search(file.name.lower()):
+        return False
+    with contextlib.suppress(OSError, EOFError, lzma.LZMAError), OPENERS.get(file.suffix, open)(file, "rb") as opened:
+        return not PICKLED_TABLE.match(opened.read(100))
+    return True
 
 
 def without_ignored(program: Binary, files: list[tuple[Path, Path]], chosen: set[Path]) -> list[tuple[Path, Path]]:

@@ -173,3 +173,15 @@ def test_small_tables_arrays_mappings_and_the_tables_of_an_estimator_are_accepte
     estimator = types.SimpleNamespace(history=TRAIN)
     for data in (TRAIN[:500], TRAIN.to_numpy(), TRAIN.groupby("email").x.mean(), estimator):
         pickled(lambda rows, data=data: rows)
+
+
+@pytest.mark.parametrize("name", ["train.pkl", "train.pkl.gz", "train.pkl.bz2", "train.pkl.xz"])
+def test_a_pickled_table_is_not_taken_for_a_saved_model(project, name):
+    pd.to_pickle(types.SimpleNamespace(history=TRAIN), "fitted.pkl")
+    needs = {"places": {}, "read": [name, "fitted.pkl"], "opened": []}
+    for table in (TRAIN, TRAIN.email):
+        pd.to_pickle(table, name)
+        files = ProjectFiles(needs, [], None, PROGRAM)
+        assert list(files.sent) == [Path("fitted.pkl")]
+        assert f"reads {name}, which the push leaves out" in files.advice()
+    assert Path(name) in ProjectFiles(needs, [], [name], PROGRAM).sent
