@@ -25,8 +25,8 @@ def refuse(needs: dict[str, Any], own_places: list[Path], inspect_again: Callabl
     if not changed:
         return
 
-    used = read_only_names(files.values(), needs["names"])
-    changed = [(module, name) for module, name in changed if name in used]
+    used, written = used_and_written(files.values(), needs["names"])
+    changed = [(module, name) for module, name in changed if is_only_read(name, used, written)]
     # A value such as the time of the import differs in each process.
     first, second = needs["settings"], inspect_again()["settings"] if changed else {}
     changed = [(module, name) for module, name in changed if second.get(module, {}).get(name) == first[module][name]]
@@ -40,9 +40,14 @@ def refuse(needs: dict[str, Any], own_places: list[Path], inspect_again: Callabl
         )
 
 
-def read_only_names(files: Iterable[Path], names: list[str]) -> set[str]:
+def is_only_read(name: str, used: set[str], written: set[str]) -> bool:
+    variable, dot, attribute = name.partition(".")
+    return used.issuperset(name.split(".")) and written.isdisjoint((variable, attribute or variable, dot + attribute))
+
+
+def used_and_written(files: Iterable[Path], names: list[str]) -> tuple[set[str], set[str]]:
     """Follows `names` through the functions in the files, because the sample does not reach all branches. The variables
-    that those functions write are caches, counters and lazy globals."""
+    that those functions write are caches, counters and lazy globals. An assigned attribute begins with a dot."""
     functions: dict[str, list[ast.AST]] = {}
     for file in (file for file in files if file.suffix == ".py"):
         for node in ast.walk(ast.parse(file.read_bytes())):
@@ -61,9 +66,11 @@ def read_only_names(files: Iterable[Path], names: list[str]) -> set[str]:
                     written.update(assigned.intersection(node.names))
                 case ast.Subscript(ctx=ast.Store()):
                     written.add(name_of(node.value))
+                case ast.Attribute(ctx=ast.Store()):
+                    written.add(f".{node.attr}")
                 case ast.Attribute() if node.attr in MUTATORS:
                     written.add(name_of(node.value))
-    return set(used) - written
+    return set(used), written
 
 
 def name_of(node: ast.AST) -> str:

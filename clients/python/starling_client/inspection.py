@@ -11,9 +11,11 @@ import os
 import pickle
 import sys
 import threading
+import types
 from typing import Any
 
 METHODS = ("predict", "transform", "decision_function", "score_samples")
+SETTING_BYTES_MAX = 100_000
 
 
 def is_a(value: Any, library: str, *names: str) -> bool:
@@ -60,13 +62,28 @@ def answers_of(model: Any, rows: Any) -> dict[str, Any]:
 
 
 def settings_of(variables: dict[str, Any]) -> dict[str, str]:
-    """A hash of each of a module's variables that holds only numbers and texts."""
+    """A hash of each of a module's variables that holds only numbers and texts, and of such attributes of the project's
+    classes and objects, as `Config.LIMIT`."""
+    values = {name: value for name, value in list(variables.items()) if not name.startswith("__")}
+    for name, value in list(values.items()):
+        kind = value if issubclass(type(value), type) else type(value)
+        file = getattr(sys.modules.get(kind.__module__), "__dict__", {}).get("__file__")
+        if kind is types.SimpleNamespace or file and is_own(file):
+            attributes = getattr(value, "__dict__", {})
+            values |= {f"{name}.{key}": one for key, one in attributes.items() if not str(key).startswith("_")}
     settings = {}
-    for name, value in list(variables.items()):
-        if not name.startswith("__") and type(value) in (type(None), bool, int, float, str, list, tuple, dict):
-            with contextlib.suppress(TypeError, ValueError, RecursionError):
-                settings[name] = hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
+    for name, value in values.items():
+        with contextlib.suppress(TypeError, ValueError, RecursionError):
+            settings[name] = hashlib.sha256(json.dumps(value, sort_keys=True, default=as_json).encode()).hexdigest()
     return settings
+
+
+def as_json(value: Any) -> Any:
+    if type(value) in (set, frozenset):
+        return sorted(value)
+    if type(value).__module__ == "numpy" and hasattr(value, "tobytes") and value.nbytes <= SETTING_BYTES_MAX:
+        return value.tolist()
+    raise TypeError
 
 
 def is_own(file: str) -> bool:

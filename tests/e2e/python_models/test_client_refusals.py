@@ -103,6 +103,43 @@ def test_caches_counters_lazy_globals_and_settings_of_the_training_are_accepted(
     save(shop.predict)
 
 
+NESTED_SETTINGS = """
+import dataclasses, types
+import numpy as np
+
+class Config:
+    LIMIT, EPOCHS = 5, 10
+
+@dataclasses.dataclass
+class State:
+    factor: float = 1
+    rare_rate: float | None = None
+
+state, options, WEIGHTS, BLOCKED = State(), types.SimpleNamespace(offset=0), np.ones(2), {"xx", "yy"}
+
+def rare(x):
+    state.rare_rate = state.rare_rate or 2
+    return x * state.factor * WEIGHTS[0] + options.offset + len(BLOCKED)
+
+def predict(rows):
+    return [rare(x) if x > Config.LIMIT else x for x in rows.x]
+"""
+
+
+@pytest.mark.long
+def test_changed_attributes_arrays_and_sets_are_refused(project, save):
+    shop = project({"shop.py": NESTED_SETTINGS})
+    shop.rare(9)
+    shop.Config.EPOCHS = 3
+    save(shop.predict)
+    shop.Config.LIMIT, shop.state.factor, shop.options.offset, shop.WEIGHTS[0] = 6, 2, 1, 3
+    shop.BLOCKED.add("zz")
+    with pytest.raises(InvalidRequest) as raised:
+        save(shop.predict)
+    names = {"Config.LIMIT", "state.factor", "options.offset", "WEIGHTS", "BLOCKED"}
+    assert set(re.findall(r"`shop\.([\w.]+)`", str(raised.value))) == names
+
+
 def package_files(opened, others, source):
     """The files that are sent of a package with this source, whose prediction has opened one file."""
     for name in ("__init__.py", opened, *others):
