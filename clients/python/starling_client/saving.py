@@ -115,6 +115,9 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
         if inspection.is_a(saved, "pyarrow", "Array"):
             self.arrow_arrays.append(saved)
             return arrow_data.compact_array(saved).__reduce__()
+        if inspection.is_a(saved, "statsmodels", "ModelData"):
+            create, arguments, state, *rest = saved.__reduce_ex__(self.proto)
+            return create, arguments, with_formula_columns(state), *rest
         is_table = type(saved).__name__ in ("DataFrame", "Series") and is_data(saved)
         if is_table and all(saved is not one for one in self.named):
             warnings.warn(f"the model holds a table of {len(saved)} rows, so all of them are uploaded", stacklevel=1)
@@ -140,6 +143,16 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
                 warnings.warn(f"`{saved.__name__}` uses `{name}`, so all of its data is uploaded", stacklevel=1)
                 self.named += (used[name],)
         return reduced
+
+
+def with_formula_columns(state: dict[str, Any]) -> dict[str, Any]:
+    """statsmodels keeps the whole table that a formula was fitted on, also after `remove_data`."""
+    formula, frame = state.get("formula"), state.get("frame")
+    # A dot stands for all other columns.
+    if not isinstance(formula, str) or not frames.is_frame(frame) or re.search(r"(?<![\w)])\.(?!\w)", formula):
+        return state
+    is_named = [bool(re.search(rf"(?<!\w){re.escape(str(name))}(?!\w)", formula)) for name in state["frame"].columns]
+    return state | {"frame": state["frame"].loc[:, is_named].copy()}
 
 
 def is_tensor_slice(value: Any) -> bool:

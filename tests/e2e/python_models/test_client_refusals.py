@@ -3,6 +3,7 @@
 import ast
 import functools
 import importlib
+import pickle
 import re
 import sys
 import types
@@ -11,6 +12,7 @@ from pathlib import Path
 import pandas as pd
 import pyarrow as pa
 import pytest
+import statsmodels.formula.api as formulas
 from starling_client import InvalidRequest, saving
 from starling_client.binary import Binary
 from starling_client.project_files import ProjectFiles
@@ -222,3 +224,16 @@ def test_a_pickled_table_is_not_taken_for_a_saved_model(project, name):
         assert list(files.sent) == [Path("fitted.pkl")]
         assert f"reads {name}, which the push leaves out" in files.advice()
     assert Path(name) in ProjectFiles(needs, [], [name], PROGRAM).sent
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", ["ols", "glm", "mixedlm"])
+def test_a_formula_is_uploaded_without_the_columns_that_it_does_not_name(pickled, kind):
+    train = TRAIN[:200].assign(**{"y": TRAIN.x % 7, "shop": TRAIN.x % 3, "e": TRAIN.x % 2, "emails sent": TRAIN.x % 5})
+    options = {"groups": "shop"} if kind == "mixedlm" else {}
+    fitted = getattr(formulas, kind)("y ~ center(x) + C(e) + Q('emails sent')", train, **options).fit()
+    written = pickled(fitted)
+    assert b"example.com" not in written
+    assert "email" in fitted.model.data.frame
+    assert list(pickle.loads(written).predict(train[:5])) == pytest.approx(list(fitted.predict(train[:5])))
