@@ -69,16 +69,18 @@ class ProjectFiles:
         opened = [file for file in self.data().values() if file.is_relative_to(package)]
         similar = similar_files(package, opened, files) if opened else []
         entries = [(file.relative_to(package.parent), file) for file in similar]
+        others = [file.relative_to(package.parent) for file in sorted(set(files) - set(similar))]
         if needed := dict(without_ignored(program, entries, chosen=set(similar))):
             candidates = (folder / IGNORE_FILE for folder in next(iter(needed.values())).parents)
             ignore_file = next(filter(Path.exists, candidates), package.parent / IGNORE_FILE)
             lines = [f"/{name}" for file in needed.values() for name in names_below(file, [ignore_file.parent])]
+            also = f"This also uploads {some_of(others)}, unless you list that in {IGNORE_FILE}. " if others else ""
             raise InvalidRequest(
                 f"the sample's predictions did not open {some_of(list(needed))}, but they opened a similar file, so "
                 f"other rows may need it. To upload all files of the package, pass code={self.code_with(self.data())}. "
-                f"If no row needs it, add this to {ignore_file}:\n" + "\n".join(lines)
+                f"{also}If no row needs {some_of(list(needed))}, add this to {ignore_file}:\n" + "\n".join(lines)
             )
-        if others := [file.relative_to(package.parent) for file in sorted(set(files) - set(similar))]:
+        if others:
             warnings.warn(
                 f"the sample's predictions did not open {some_of(others)}, so the push leaves that "
                 f"out; if other rows need it, name the package in `code=`",

@@ -171,6 +171,12 @@ def test_a_file_like_an_opened_one_is_refused_until_it_is_named_or_ignored(proje
     assert sent() == {"shop/__init__.py", f"shop/{opened}"}
 
 
+def test_the_advice_for_a_similar_file_names_what_else_it_would_upload(project):
+    sent = package_files("de.json", ["fr.json", "customers.csv"], "open(f'{country}.json')")
+    with pytest.raises(InvalidRequest, match=r"also uploads shop/customers\.csv, unless you list that in \.starling"):
+        sent()
+
+
 def test_a_file_that_the_code_cannot_name_is_only_left_out(project):
     sent = package_files("config.json", ["metrics.json", "tests/case.json"], "open('config.json'); response.json()")
     with pytest.warns(UserWarning, match="did not open shop/metrics.json, shop/tests/case.json"):
