@@ -10,10 +10,15 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+import joblib
 import numpy as np
 import onnx_file
+import pandas as pd
 import pytest
 from receivers import StandIn
+from sklearn.linear_model import LinearRegression
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import OneHotEncoder
 from stores import Kafka
 from sum_model import sum_of
 from tritonclient import grpc
@@ -260,6 +265,23 @@ class Values(BadDataTest):
         eventually("each change is named", lambda: changes() == expected)
         self.assertNotIn(SECRET, node.ask("GET", "/ui/models/others")[2].decode())
         eventually("the findings end", lambda: send_rows(25) or not findings(node))
+
+    def test_a_category_of_the_training_data_is_never_new(self):
+        random.seed(1)
+        node = self.start(speedup=60)
+        shops = pd.DataFrame({"shop": list("ABCDEFGH")})
+        pipeline = make_pipeline(OneHotEncoder(handle_unknown="ignore"), LinearRegression()).fit(shops, range(8))
+        file = Path(self.enterContext(tempfile.TemporaryDirectory())) / "shops.joblib"
+        joblib.dump(pipeline, file)
+        node.run("release", "shops", file)
+
+        def send_rows(count, **shops_by_agent):
+            for agent, names in list(shops_by_agent.items()) * count:
+                self.assertEqual(send(node, "shops", {"shop": random.choice(names)}, agent=agent), {200})
+
+        self.learn(lambda count: send_rows(count, honest="ABC", respelled="ABC"))
+        self.learn(lambda count: send_rows(count, honest="DEFGH", respelled="abc"))
+        eventually("only the respelling is found", lambda: list(findings(node)) == ["caller shops local/respelled"])
 
     def test_callers_beyond_the_baselines_of_a_wide_model_show_only_failures(self):
         node = self.start(speedup=60)

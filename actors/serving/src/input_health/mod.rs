@@ -29,6 +29,7 @@ use self::rows::Layout;
 use crate::context::RequestContext;
 use crate::routing::routing_feed::RoutingFeed;
 use crate::routing::routing_table::RoutedModel;
+use crate::versions::host::VersionHost;
 
 const CALLERS_PER_MODEL_MAX: usize = 1_024;
 /// Anybody can make up a user agent, so these callers get only a few of a model's entries.
@@ -64,6 +65,8 @@ fn is_full_of_agents(callers: &HashMap<u64, Arc<Caller>>) -> bool {
 pub(crate) struct InputHealth {
     started: Instant,
     hasher: RandomState,
+    /// Has the versions that know their categories. Tests need none.
+    host: Option<VersionHost>,
     /// By the id of the model.
     models: ArcSwap<HashMap<u64, Arc<ModelCallers>>>,
     /// The number of callers of all models.
@@ -73,10 +76,11 @@ pub(crate) struct InputHealth {
 }
 
 impl InputHealth {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(host: Option<VersionHost>) -> Self {
         Self {
             started: Instant::now(),
             hasher: RandomState::new(),
+            host,
             models: ArcSwap::default(),
             callers: AtomicUsize::new(0),
             baselines: AtomicUsize::new(0),
@@ -151,7 +155,9 @@ impl InputHealth {
             }
             fits
         };
-        caller.sample(self.now_s(), &layout, reserve, || layout.read(&request, rand::random()));
+        let loaded =
+            Vec::from_iter(model.versions_in_route().filter_map(|it| self.host.as_ref()?.get(&it.key)));
+        caller.sample(self.now_s(), &layout, reserve, || layout.read(&request, rand::random(), &loaded));
     }
 
     /// Counts the failure of a request that has been observed.

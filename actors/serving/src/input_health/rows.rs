@@ -13,6 +13,7 @@ use starling_tensors::{DataType, bytes_elements, elements};
 
 use super::BASELINES_PER_MODEL_MAX;
 use crate::request_schema::{RequestField, RequestSchema};
+use crate::versions::host::LoadedVersion;
 
 const HASHED_BYTES_MAX: usize = 64;
 
@@ -75,8 +76,13 @@ impl Layout {
         self.schema.position(name).map_or(0..0, |field| self.by_field[field].clone())
     }
 
-    /// `position` is between 0 and 1, and chooses the same row in every tensor.
-    pub(super) fn read(&self, request: &ModelInferRequest, position: f64) -> Vec<Value> {
+    /// `position` is between 0 and 1, and chooses the same row in every tensor. `versions` know the categories.
+    pub(super) fn read(
+        &self,
+        request: &ModelInferRequest,
+        position: f64,
+        versions: &[Arc<LoadedVersion>],
+    ) -> Vec<Value> {
         let mut row = vec![Value::Null; self.inputs.len()];
         // A request that repeats a tensor must not multiply the work.
         let tensor_count = self.schema.fields.len() + self.schema.matrices.len() + 1;
@@ -85,11 +91,11 @@ impl Layout {
             if own.clone().any(|index| self.inputs[index].1 == Content::Other) {
                 row[own].fill(Value::Other);
             } else if !own.is_empty() {
-                let values = read_row(request, tensor, own.len(), position);
+                let values = read_row(request, tensor, own.len(), position, versions);
                 own.zip(values).for_each(|(index, value)| row[index] = self.as_declared(index, value));
             }
             if let Some(matrix) = self.schema.matrices.iter().find(|it| it.is(&input.name, &input.shape)) {
-                let values = read_row(request, tensor, matrix.columns.len(), position);
+                let values = read_row(request, tensor, matrix.columns.len(), position, versions);
                 for (column, value) in matrix.columns.iter().zip(values) {
                     self.indexes(column).for_each(|index| row[index] = self.as_declared(index, value));
                 }
@@ -101,16 +107,22 @@ impl Layout {
     /// A text for a number, or the reverse, is left to the model to convert or refuse.
     fn as_declared(&self, index: usize, value: Value) -> Value {
         match (self.inputs[index].1, value) {
-            (_, Value::Null) | (Content::Numbers, Value::Number(_)) | (Content::Texts, Value::Text(_)) => {
-                value
-            }
+            (_, Value::Null)
+            | (Content::Numbers, Value::Number(_))
+            | (Content::Texts, Value::Text(_) | Value::Category(_)) => value,
             _ => Value::Other,
         }
     }
 }
 
 /// The `width` values of one row of the tensor with this index. They are [`Value::Other`] if it is malformed.
-fn read_row(request: &ModelInferRequest, index: usize, width: usize, position: f64) -> Vec<Value> {
+fn read_row(
+    request: &ModelInferRequest,
+    index: usize,
+    width: usize,
+    position: f64,
+    versions: &[Arc<LoadedVersion>],
+) -> Vec<Value> {
     let tensor = message_tensors::input(request, index);
     let count =
         starling_tensors::element_count(tensor.shape).filter(|count| *count >= width && count % width == 0);
@@ -125,7 +137,10 @@ fn read_row(request: &ModelInferRequest, index: usize, width: usize, position: f
                 .map(|number| number.filter(|it| !it.is_nan()).map_or(Value::Null, Value::Number))
                 .collect()
         }
-        None => bytes_elements::slices(raw).skip(first).take(width).map(text_value).collect(),
+        None => {
+            let texts = bytes_elements::slices(raw).skip(first).take(width);
+            texts.map(|text| text_value(&request.inputs[index].name, text, versions)).collect()
+        }
     };
 
     let parameters = &request.inputs[index].parameters;
@@ -139,7 +154,7 @@ fn read_row(request: &ModelInferRequest, index: usize, width: usize, position: f
     values
 }
 
-fn text_value(text: &[u8]) -> Value {
+fn text_value(input: &str, text: &[u8], versions: &[Arc<LoadedVersion>]) -> Value {
     match text {
         MISSING_TEXT => Value::Null,
         [] => Value::Text(0),
@@ -147,7 +162,9 @@ fn text_value(text: &[u8]) -> Value {
             // The length tells apart images, whose first bytes are the same.
             let mut hasher = DefaultHasher::new();
             (text.len(), &text[..text.len().min(HASHED_BYTES_MAX)]).hash(&mut hasher);
-            Value::Text(hasher.finish() as u32)
+            let hash = hasher.finish() as u32;
+            let is_known = versions.iter().any(|version| version.has_category(input, text));
+            if is_known { Value::Category(hash) } else { Value::Text(hash) }
         }
     }
 }

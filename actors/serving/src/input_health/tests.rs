@@ -46,7 +46,7 @@ fn refuse(health: &InputHealth, model: &RoutedModel, principal: &str, agent: &st
 
 #[test]
 fn further_callers_share_one_name_until_idle_ones_are_dropped() {
-    let health = InputHealth::new();
+    let health = InputHealth::new(None);
     let models = models(1);
     let count = || health.with_table(&models[0], |table| table.by_name.load().len());
     (0..2_000).for_each(|number| refuse(&health, &models[0], "anonymous", &format!("app{number}")));
@@ -63,7 +63,7 @@ fn further_callers_share_one_name_until_idle_ones_are_dropped() {
 
 #[test]
 fn a_report_has_the_largest_findings() {
-    let health = InputHealth::new();
+    let health = InputHealth::new(None);
     let models = models(1);
     for number in 0..70 {
         (0..20 + number).for_each(|_| refuse(&health, &models[0], &format!("token:{number}"), ""));
@@ -107,8 +107,8 @@ fn a_row_has_each_column_and_null_for_what_is_missing() {
     request.push_raw("city", "BYTES", vec![2], cities.concat());
     request.push_raw("image", "UINT8", vec![2, 8, 8], vec![0; 128]);
     use Value::{Null, Number, Other, Text};
-    assert_eq!(layout.read(&request, 0.0), [Number(1.0), Number(2.0), Text(0), Other, Null]);
-    assert_eq!(layout.read(&request, 0.99), [Number(3.0), Null, Null, Other, Null]);
+    assert_eq!(layout.read(&request, 0.0, &[]), [Number(1.0), Number(2.0), Text(0), Other, Null]);
+    assert_eq!(layout.read(&request, 0.99, &[]), [Number(3.0), Null, Null, Other, Null]);
 }
 
 proptest! {
@@ -122,6 +122,6 @@ proptest! {
         let layout = Layout::new(&schema(&[("x", DataType::Fp32, &[-1, 2]), ("y", DataType::Bytes, &[-1])]));
         let mut request = ModelInferRequest::default();
         ["x", "y", "z"].into_iter().for_each(|name| request.push_raw(name, datatype, shape.clone(), raw.clone()));
-        prop_assert_eq!(layout.read(&request, position).len(), 3);
+        prop_assert_eq!(layout.read(&request, position, &[]).len(), 3);
     }
 }

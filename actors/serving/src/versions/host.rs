@@ -111,6 +111,13 @@ impl LoadedVersion {
         self.version.example_input.response(&self.version.plan.input_rules)
     }
 
+    /// Whether the model was trained on this text in this input.
+    pub(crate) fn has_category(&self, input: &str, text: &[u8]) -> bool {
+        let index = self.version.effective.inputs.iter().position(|it| it.name == input);
+        let known = index.and_then(|index| self.version.plan.input_rules.categories.get(&index));
+        known.is_some_and(|known| !text.is_empty() && !known.is_unknown(text))
+    }
+
     /// The values that the model knows for each categorical input, and the names of the inputs that it ignores. An
     /// input whose values would make the response too large is only named, in `left_out`.
     pub(crate) fn categories(&self) -> ModelCategoriesResponse {

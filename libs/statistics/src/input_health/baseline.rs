@@ -24,6 +24,7 @@ pub(super) struct Window {
     pub falls: u8,
     pub null_runs: u8,
     pub has_negative: bool,
+    pub has_positive: bool,
     pub magnitudes: u8,
     /// The logarithms of the magnitudes.
     pub logarithm: Moments,
@@ -60,6 +61,7 @@ pub(super) struct Baseline {
     windows: u16,
     windows_with_magnitudes: u16,
     has_negative: bool,
+    has_positive: bool,
     logarithm: Moments,
     /// Each mark's share of a window.
     shares: [Moments; 5],
@@ -87,6 +89,7 @@ impl Baseline {
         self.falls += weight * (window.share(window.falls) - self.falls);
         self.null_runs += weight * (window.share(window.null_runs) - self.null_runs);
         self.has_negative |= window.has_negative;
+        self.has_positive |= window.has_positive;
         if window.magnitudes > 0 {
             self.windows_with_magnitudes = self.windows_with_magnitudes.saturating_add(1);
             self.logarithm.mix(window.logarithm, weight_of(self.windows_with_magnitudes));
@@ -111,6 +114,19 @@ impl Baseline {
             (!self.is_ordered() || logarithm > mean.max(0.0) + LN_50).then_some(Mark::High)
         } else {
             (!self.is_ordered() && !self.has_negative).then_some(Mark::Low)
+        }
+    }
+
+    /// The mark of a number with a sign that the input has never had. An input that drifts through 0, such as a
+    /// temperature, has small magnitudes at first.
+    pub fn mark_of_sign(&self, number: f64, logarithm: f32) -> Option<Mark> {
+        let Moments { mean, variance } = self.logarithm;
+        if self.windows_with_magnitudes == 0 || self.is_ordered() || logarithm < mean - variance.sqrt() {
+            None
+        } else if number < 0.0 {
+            (!self.has_negative).then_some(Mark::Low)
+        } else {
+            (!self.has_positive).then_some(Mark::High)
         }
     }
 

@@ -23,15 +23,22 @@ pub(super) struct Categories {
     last_week: Hashes,
     draft: Hashes,
     week: u32,
+    /// Whether the input has had a category that the model knows.
+    are_declared: bool,
 }
 
 impl Categories {
-    /// Adds a text to the draft, and returns whether it is new.
-    fn add(&mut self, hash: u32) -> bool {
+    /// Adds a text to the draft, and returns whether it is new. A text that is not among the model's categories stays
+    /// new, so that a few early rows do not hide a later flood.
+    fn add(&mut self, hash: u32, is_category: bool) -> bool {
         let word = hash as usize / 64 % self.draft.len();
         let bit = 1 << (hash % 64);
-        self.draft[word] |= bit;
-        (self.this_week[word] | self.last_week[word]) & bit == 0
+        let is_new = !is_category && (self.this_week[word] | self.last_week[word]) & bit == 0;
+        self.are_declared |= is_category;
+        if !(is_new && self.are_declared) {
+            self.draft[word] |= bit;
+        }
+        is_new
     }
 
     fn accept_draft(&mut self, now_s: u32) {
@@ -102,14 +109,16 @@ impl InputWatch {
             Value::Number(number) if number != 0.0 => {
                 let logarithm = libm::log(number.abs()) as f32;
                 window.has_negative |= number < 0.0;
+                window.has_positive |= number > 0.0;
                 window.magnitudes += 1;
                 let weight = 1.0 / f32::from(window.magnitudes);
                 window.logarithm.mix(Moments { mean: logarithm, variance: 0.0 }, weight);
-                self.baseline.mark_of(logarithm)
+                self.baseline.mark_of_sign(number, logarithm).or_else(|| self.baseline.mark_of(logarithm))
             }
-            Value::Text(hash) => {
-                let is_new = self.categories.get_or_insert_default().add(hash);
-                (is_new && !self.baseline.is_ordered()).then_some(Mark::New)
+            Value::Text(hash) | Value::Category(hash) => {
+                let categories = self.categories.get_or_insert_default();
+                let is_new = categories.add(hash, matches!(value, Value::Category(_)));
+                (is_new && (categories.are_declared || !self.baseline.is_ordered())).then_some(Mark::New)
             }
             Value::Number(_) | Value::Other => None,
         };
@@ -225,7 +234,7 @@ impl InputWatch {
 fn rank(value: Value) -> Option<f64> {
     match value {
         Value::Number(number) => Some(number),
-        Value::Text(hash) => Some(hash.into()),
+        Value::Text(hash) | Value::Category(hash) => Some(hash.into()),
         Value::Null | Value::Other => None,
     }
 }

@@ -24,6 +24,8 @@ pub enum Value {
     Number(f64),
     /// The hash of a text, which is 0 for the empty one.
     Text(u32),
+    /// The hash of a text that the model was trained on.
+    Category(u32),
     /// A value that is not compared, such as an image.
     Other,
 }

@@ -44,6 +44,11 @@ fn text(number: f64) -> Value {
     Value::Text(hasher.finish() as u32)
 }
 
+fn category(number: f64) -> Value {
+    let Value::Text(hash) = text(number) else { unreachable!() };
+    Value::Category(hash)
+}
+
 /// The rank of a category, with a probability near 1 / rank.
 fn zipf(rng: &mut StdRng, categories: f64) -> f64 {
     (categories + 1.0).powf(rng.random()).floor()
@@ -58,7 +63,7 @@ fn hour(at_s: f64) -> f64 {
     (at_s / 3_600.0).floor() % 24.0
 }
 
-const HEALTHY: [(&str, Source); 28] = [
+const HEALTHY: [(&str, Source); 31] = [
     ("lognormal 0.3", |rng, _| Value::Number(lognormal(rng, 0.3))),
     ("lognormal 1.2", amount),
     ("lognormal 2", |rng, _| Value::Number(lognormal(rng, 2.0))),
@@ -87,6 +92,14 @@ const HEALTHY: [(&str, Source); 28] = [
     ("1,000 categories", |rng, _| text(zipf(rng, 1_000.0))),
     ("50,000 categories", |rng, _| text(zipf(rng, 50_000.0))),
     ("UUIDs", |rng, _| Value::Text(rng.random())),
+    ("shops that open at eight", |rng, at| {
+        category((uniform(rng) * if hour(at) < 8.0 { 3.0 } else { 8.0 }).ceil())
+    }),
+    ("a tail that the model lacks", |rng, _| match zipf(rng, 1_000.0) {
+        rank @ ..100.0 => category(rank),
+        rank => text(rank),
+    }),
+    ("frost at night", |rng, at| Value::Number(14.0 * daylight(at + 25_200.0) - 3.0 + 0.5 * normal(rng))),
 ];
 
 struct Simulation {
@@ -149,7 +162,23 @@ fn incidents_are_found_within_four_windows() {
     let renamed: Source = |rng, _| text(Some(zipf(rng, 5.0)).filter(|rank| *rank > 1.0).unwrap_or(6.0));
     let cents_in_a_fifth: Source =
         |rng, at| if uniform(rng) < 0.2 { cents(rng, at) } else { amount(rng, at) };
-    let incidents: [(Source, Source, Mark, u32); 10] = [
+    let age: Source = |rng, _| Value::Number(lognormal(rng, 0.2));
+    let negative: Source = |rng, _| Value::Number(-lognormal(rng, 0.2));
+    let sentinels: Source =
+        |rng, _| Value::Number(if uniform(rng) < 0.5 { -99.0 } else { lognormal(rng, 0.2) });
+    let mostly_one: Source = |rng, _| category(f64::from(uniform(rng) < 0.04));
+    let early_rows: Source = |rng, _| if uniform(rng) < 0.01 { text(9.0) } else { category(zipf(rng, 3.0)) };
+    let incidents: [(Source, Source, Mark, u32); 15] = [
+        (age, negative, Mark::Low, 98),
+        (negative, age, Mark::High, 98),
+        (age, sentinels, Mark::Low, 98),
+        (mostly_one, |rng, _| text(8.0 + f64::from(uniform(rng) < 0.04)), Mark::New, 98),
+        (
+            early_rows,
+            |rng, _| if uniform(rng) < 0.6 { text(9.0) } else { category(zipf(rng, 3.0)) },
+            Mark::New,
+            90,
+        ),
         (amount, cents, Mark::High, 98),
         (HEALTHY[2].1, |rng, _| Value::Number(100.0 * lognormal(rng, 2.0)), Mark::High, 98),
         (HEALTHY[17].1, |_, at| Value::Number(1_000.0 * (1.8e9 + at)), Mark::High, 98),
