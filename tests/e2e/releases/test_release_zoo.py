@@ -154,7 +154,7 @@ def cases(folder):
             # The class keeps one row, and so its column.
             "lost-class": Case(classifier(1, [0.4, 0.8]), classifier(2, [0.4, 0.9999]))
         },
-        "Swaps two equally frequent classes": {
+        "Swaps two similarly frequent classes": {
             "balanced": Case(half, classifier(2, [0.5], relabel=lambda labels: 1 - labels))
         },
         "Reads its features in the wrong order": {"shuffled": Case(half, classifier(2, [0.5], columns=shuffled))},
