@@ -195,6 +195,10 @@ class Cases(unittest.TestCase):
         self.assertEqual(done.returncode != 0, fails, done.stderr)
         return done.stderr
 
+    def kept(self, source, column, *flags):
+        self.score(source, lake / "kept.parquet", *flags)
+        return pq.read_table(lake / "kept.parquet")[column].to_pylist()
+
     def declare(self, job, to, **more):
         spec = {"model": "copy", "version": "fp32", "from": f"{lake}/{job}-in/{{date}}/", "to": to, "write": "replace"}
         node.apply("Job", job, spec | more)
@@ -253,6 +257,16 @@ class Cases(unittest.TestCase):
             for flags in (("--where", condition), ("--query", query.format("input", condition))):
                 self.score(str(source), str(target), *flags)
                 self.assertEqual(pq.read_table(target)["a"].to_pylist(), expected, flags)
+
+    def test_a_time_is_compared_with_a_zoned_column_in_its_own_zone_or_else_in_that_of_the_column(self):
+        times = pd.date_range("2026-07-01", periods=24, freq="h", tz="UTC").tz_convert("Europe/Berlin")
+        pd.DataFrame({"a": 1.5, "hour": range(24), "t": times}).to_parquet(lake / "berlin.parquet")
+        for noon in (
+            "TIMESTAMPTZ '2026-07-01 12:00:00+00'",
+            "to_timestamp(1782907200)",
+            "TIMESTAMP '2026-07-01 14:00:00'",
+        ):
+            self.assertEqual(self.kept(lake / "berlin.parquet", "hour", "--where", f"t = {noon}"), [12], noon)
 
     def test_a_command_follows_earlier_partitions_unless_it_asks_for_text(self):
         self.score(text_file("own.csv", "a,code,n,score\n1.5,x,1,7\n"), f"{lake}/own/day=1/")

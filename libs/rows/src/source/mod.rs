@@ -22,6 +22,7 @@ mod row_origins;
 mod slices;
 pub mod sql_rewrite;
 mod text;
+mod time_literals;
 
 #[cfg(fuzzing)]
 pub use text::table::fuzzing;
@@ -325,6 +326,7 @@ impl Source {
 
         let has_sql = selection.query.is_some() || selection.filter.is_some();
         if has_sql {
+            rows = time_literals::compare_by_value(rows)?;
             rows = nan_order::rewrite_rows(float_literals::round_in_plan(rows)?)?;
         }
 
@@ -626,7 +628,13 @@ fn context(batch_rows: usize) -> Result<SessionContext, RowsError> {
     let consumers_displayed = std::num::NonZeroUsize::MIN;
     let pool = TrackConsumersPool::new(FairSpillPool::new(memory::for_queries()), consumers_displayed);
     let runtime = RuntimeEnvBuilder::new().with_memory_pool(Arc::new(pool)).build_arc()?;
-    Ok(SessionContext::new_with_config_rt(config, runtime))
+    let context = SessionContext::new_with_config_rt(config, runtime);
+
+    // Without a zone, `TIMESTAMPTZ` and `now()` would be compared as local times of a column. It is set after the
+    // functions are registered, so that `to_timestamp` still adds no zone to a local time that it parses.
+    let state = context.state_ref();
+    state.write().config_mut().options_mut().execution.time_zone = Some("+00:00".parse()?);
+    Ok(context)
 }
 
 /// Names of all files that [`Source::open`] would read for these addresses.
