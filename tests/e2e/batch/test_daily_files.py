@@ -268,6 +268,19 @@ class Cases(unittest.TestCase):
         ):
             self.assertEqual(self.kept(lake / "berlin.parquet", "hour", "--where", f"t = {noon}"), [12], noon)
 
+    def test_the_times_of_text_files_are_compared_by_their_values(self):
+        times = pd.date_range("2026-07-01", periods=24, freq="h", tz="UTC").tz_convert("Europe/Berlin")
+        rows = pd.DataFrame({"a": 1.5, "hour": range(24), "t": times})
+        source = text_file("spelled/day=2026-07-01/rows.csv", rows.to_csv(index=False))
+        lines = text_file("spelled.ndjson", rows.to_json(orient="records", lines=True, date_format="iso"))
+        for file, flag, sql, expected in [
+            (source, "--where", "day = '2026-07-01' AND t >= '2026-07-01T22:00:00Z'", [22, 23]),
+            (source, "--where", "t IN ('2026-07-02', '2026-07-01T14:00')", [12, 22]),
+            (lines, "--where", "t = '2026-07-01'", [0]),
+            (lines, "--query", "SELECT * FROM input WHERE t BETWEEN '2026-07-01' AND '2026-07-01 01:00:00'", [0, 1]),
+        ]:
+            self.assertEqual(self.kept(file, "hour", flag, sql), expected, sql)
+
     def test_a_command_follows_earlier_partitions_unless_it_asks_for_text(self):
         self.score(text_file("own.csv", "a,code,n,score\n1.5,x,1,7\n"), f"{lake}/own/day=1/")
         source = text_file("own.csv", "n,code,a\n2.0,1.50,2\n")

@@ -326,7 +326,7 @@ impl Source {
 
         let has_sql = selection.query.is_some() || selection.filter.is_some();
         if has_sql {
-            rows = time_literals::compare_by_value(rows)?;
+            rows = time_literals::compare_by_value(rows, &schema)?;
             rows = nan_order::rewrite_rows(float_literals::round_in_plan(rows)?)?;
         }
 
