@@ -168,6 +168,11 @@ pub(crate) fn is_long_number(text: &str) -> bool {
         && (digits().count() > FLOAT_DIGITS_MAX || is_long_integer() || is_too_long(text))
 }
 
+/// Whether several integers become this float.
+pub(crate) fn may_be_rounded(number: f64) -> bool {
+    number.is_finite() && number.abs() >= (1_u64 << f64::MANTISSA_DIGITS) as f64
+}
+
 fn is_too_long(text: &str) -> bool {
     let text = text.trim();
     let is_integer = || text.trim_start_matches(['-', '+']).bytes().all(|byte| byte.is_ascii_digit());

@@ -281,6 +281,13 @@ class Cases(unittest.TestCase):
         ]:
             self.assertEqual(self.kept(file, "hour", flag, sql), expected, sql)
 
+    def test_long_integers_keep_their_digits_next_to_a_file_with_floats(self):
+        (lake / "mixed").mkdir()
+        pq.write_table(pa.table({"a": [1], "id": [1234567890123456789], "n": [1]}), lake / "mixed/1.parquet")
+        pq.write_table(pa.table({"a": [1.5], "id": [7.0], "n": [2.5]}), lake / "mixed/2.parquet")
+        self.assertEqual(self.kept(lake / "mixed", "id"), ["1234567890123456789", "7.0"])
+        self.assertEqual(pq.read_table(lake / "kept.parquet")["n"].to_pylist(), [1, 2.5])
+
     def test_a_command_follows_earlier_partitions_unless_it_asks_for_text(self):
         self.score(text_file("own.csv", "a,code,n,score\n1.5,x,1,7\n"), f"{lake}/own/day=1/")
         source = text_file("own.csv", "n,code,a\n2.0,1.50,2\n")

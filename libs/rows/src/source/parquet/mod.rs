@@ -3,5 +3,6 @@
 pub(super) mod arrow_file;
 pub(super) mod avro_file;
 pub(super) mod merged_schema;
+mod mixed_columns;
 pub(super) mod row_count;
 pub(super) mod table;

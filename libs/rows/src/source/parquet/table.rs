@@ -31,6 +31,7 @@ use futures::{StreamExt, TryStreamExt};
 use crate::RowsError;
 use crate::source::files::InputFile;
 use crate::source::parquet::merged_schema::merged;
+use crate::source::parquet::mixed_columns::MixedColumns;
 use crate::source::parquet::row_count::{self, CountingReaders};
 use crate::source::partition::PartitionColumn;
 use crate::source::row_origins::{self, RowOrigins};
@@ -89,6 +90,7 @@ pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSumma
     let footers: Vec<_> =
         futures::stream::iter(footers).buffered(CONCURRENT_METADATA_READS).try_collect().await?;
 
+    let mixed = MixedColumns::new(&footers);
     let mut schemas = Vec::with_capacity(files.len());
 
     // Spark defines its INT96 timestamps as UTC, but they are read without a zone. These schemas have the zone.
@@ -110,7 +112,8 @@ pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSumma
                     .map(|it| (file.name.as_str(), it)),
             );
         }
-        schemas.push((file.name.as_str(), with_int96_as_micros.unwrap_or(schema)));
+        let schema = with_int96_as_micros.unwrap_or(schema);
+        schemas.push((file.name.as_str(), mixed.with_strings(&schema, &footer)));
     }
 
     let schema = merged(&schemas)?;

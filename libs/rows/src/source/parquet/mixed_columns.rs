@@ -1,0 +1,68 @@
+//! Finds the columns whose values would change in the type that they share with other files. They are read as strings.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use datafusion::arrow::array::AsArray as _;
+use datafusion::arrow::compute::cast;
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float64Type, Schema};
+use datafusion::parquet::arrow::arrow_reader::ArrowReaderMetadata;
+use datafusion::parquet::arrow::arrow_reader::statistics::StatisticsConverter;
+
+use crate::typing::may_be_rounded;
+
+pub(super) struct MixedColumns {
+    /// Names of the columns that have floats in some file.
+    floats: HashSet<String>,
+}
+
+impl MixedColumns {
+    pub(super) fn new(footers: &[ArrowReaderMetadata]) -> Self {
+        let names = |has_type: fn(&DataType) -> bool| -> HashSet<String> {
+            let fields = footers.iter().flat_map(|footer| footer.schema().fields().iter());
+            fields.filter(|field| has_type(field.data_type())).map(|field| field.name().clone()).collect()
+        };
+        Self { floats: names(DataType::is_floating) }
+    }
+
+    /// Gives such columns of one file the type of strings, which the merged schema then has too.
+    pub(super) fn with_strings(&self, schema: &Schema, footer: &ArrowReaderMetadata) -> Schema {
+        let retyped = |field: &FieldRef| {
+            let would_change = match field.data_type() {
+                DataType::Int64
+                | DataType::UInt64
+                | DataType::Decimal64(..)
+                | DataType::Decimal128(..)
+                | DataType::Decimal256(..) => {
+                    self.floats.contains(field.name())
+                        && has_long_numbers(field.name(), footer).unwrap_or(true)
+                }
+                _ => false,
+            };
+            if would_change {
+                Arc::new(Field::new(field.name(), DataType::Utf8, field.is_nullable()))
+            } else {
+                Arc::clone(field)
+            }
+        };
+        Schema::new(Vec::from_iter(schema.fields().iter().map(retyped)))
+    }
+}
+
+/// Whether a float may round an integer of the column. `None` if the file has no statistics for it.
+fn has_long_numbers(name: &str, footer: &ArrowReaderMetadata) -> Option<bool> {
+    let statistics = StatisticsConverter::try_new(name, footer.schema(), footer.parquet_schema()).ok()?;
+    let index = statistics.parquet_column_index()?;
+    let groups = footer.metadata().row_groups();
+    if groups.iter().any(|group| group.num_rows() > 0 && group.column(index).statistics().is_none()) {
+        return None;
+    }
+
+    for bounds in [statistics.row_group_mins(groups), statistics.row_group_maxes(groups)] {
+        let bounds = cast(&bounds.ok()?, &DataType::Float64).ok()?;
+        if bounds.as_primitive::<Float64Type>().iter().flatten().any(may_be_rounded) {
+            return Some(true);
+        }
+    }
+    Some(false)
+}
