@@ -288,6 +288,15 @@ class Cases(unittest.TestCase):
         self.assertEqual(self.kept(lake / "mixed", "id"), ["1234567890123456789", "7.0"])
         self.assertEqual(pq.read_table(lake / "kept.parquet")["n"].to_pylist(), [1, 2.5])
 
+    def test_a_local_time_gets_no_zone_from_another_file(self):
+        (lake / "zones").mkdir()
+        local = pa.table({"a": [1.5], "t": [INSTANT.replace(tzinfo=None)]})
+        write_as_spark(local, lake / "zones/1.parquet")
+        pq.write_table(pa.table({"a": [1.5], "t": [INSTANT]}), lake / "zones/2.parquet")
+        self.assertEqual(self.kept(lake / "zones", "t"), [INSTANT, INSTANT])
+        pq.write_table(local, lake / "zones/1.parquet")
+        self.assertEqual(self.kept(lake / "zones", "t"), ["2026-11-30T23:30:00", "2026-11-30T23:30:00Z"])
+
     def test_a_command_follows_earlier_partitions_unless_it_asks_for_text(self):
         self.score(text_file("own.csv", "a,code,n,score\n1.5,x,1,7\n"), f"{lake}/own/day=1/")
         source = text_file("own.csv", "n,code,a\n2.0,1.50,2\n")

@@ -9,11 +9,15 @@ use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Float64Type, Schem
 use datafusion::parquet::arrow::arrow_reader::ArrowReaderMetadata;
 use datafusion::parquet::arrow::arrow_reader::statistics::StatisticsConverter;
 
+use super::table::with_int96_as_utc;
+use crate::source::files::InputFile;
 use crate::typing::may_be_rounded;
 
 pub(super) struct MixedColumns {
     /// Names of the columns that have floats in some file.
     floats: HashSet<String>,
+    /// Names of the columns that have times with a zone in some file.
+    zoned: HashSet<String>,
 }
 
 impl MixedColumns {
@@ -22,11 +26,19 @@ impl MixedColumns {
             let fields = footers.iter().flat_map(|footer| footer.schema().fields().iter());
             fields.filter(|field| has_type(field.data_type())).map(|field| field.name().clone()).collect()
         };
-        Self { floats: names(DataType::is_floating) }
+        Self {
+            floats: names(DataType::is_floating),
+            zoned: names(|kind| matches!(kind, DataType::Timestamp(_, Some(_)))),
+        }
     }
 
     /// Gives such columns of one file the type of strings, which the merged schema then has too.
-    pub(super) fn with_strings(&self, schema: &Schema, footer: &ArrowReaderMetadata) -> Schema {
+    pub(super) fn with_strings(
+        &self,
+        schema: &Schema,
+        file: &InputFile,
+        footer: &ArrowReaderMetadata,
+    ) -> Schema {
         let retyped = |field: &FieldRef| {
             let would_change = match field.data_type() {
                 DataType::Int64
@@ -36,6 +48,12 @@ impl MixedColumns {
                 | DataType::Decimal256(..) => {
                     self.floats.contains(field.name())
                         && has_long_numbers(field.name(), footer).unwrap_or(true)
+                }
+                // A Delta table declares one meaning for the times of all its files.
+                DataType::Timestamp(_, None) | DataType::Date32 | DataType::Date64 => {
+                    self.zoned.contains(field.name())
+                        && file.table.is_none()
+                        && is_local(field.name(), footer)
                 }
                 _ => false,
             };
@@ -47,6 +65,16 @@ impl MixedColumns {
         };
         Schema::new(Vec::from_iter(schema.fields().iter().map(retyped)))
     }
+}
+
+/// Spark's timestamps are read without a zone too, but they are in UTC.
+fn is_local(name: &str, footer: &ArrowReaderMetadata) -> bool {
+    let Some(schema) = with_int96_as_utc(footer.metadata().file_metadata(), footer.schema()) else {
+        return true;
+    };
+    !schema
+        .field_with_name(name)
+        .is_ok_and(|field| matches!(field.data_type(), DataType::Timestamp(_, Some(_))))
 }
 
 /// Whether a float may round an integer of the column. `None` if the file has no statistics for it.

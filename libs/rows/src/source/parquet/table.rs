@@ -113,7 +113,7 @@ pub(in crate::source) async fn inspect(files: &[InputFile]) -> Result<TableSumma
             );
         }
         let schema = with_int96_as_micros.unwrap_or(schema);
-        schemas.push((file.name.as_str(), mixed.with_strings(&schema, &footer)));
+        schemas.push((file.name.as_str(), mixed.with_strings(&schema, file, &footer)));
     }
 
     let schema = merged(&schemas)?;
