@@ -297,6 +297,14 @@ class Cases(unittest.TestCase):
         pq.write_table(local, lake / "zones/1.parquet")
         self.assertEqual(self.kept(lake / "zones", "t"), ["2026-11-30T23:30:00", "2026-11-30T23:30:00Z"])
 
+    def test_sql_rounds_no_long_id(self):
+        rows = "".join(f"1.5,0.12345678901234567891,{it}\n" for it in (1234567890123456789, 1234567890123456790, 7.0))
+        source = text_file("long.csv", "a,share,id\n" + rows)
+        for flags in (("--where", "id = 1234567890123456789"), ("--query", "SELECT * FROM input")):
+            self.assertIn("--text", self.score(source, lake / "long.parquet", *flags, fails=True))
+        query = "SELECT * FROM input WHERE share > 0.1 AND id = '1234567890123456789'"
+        self.assertEqual(self.kept(source, "id", "--text", "id", "--query", query), ["1234567890123456789"])
+
     def test_a_command_follows_earlier_partitions_unless_it_asks_for_text(self):
         self.score(text_file("own.csv", "a,code,n,score\n1.5,x,1,7\n"), f"{lake}/own/day=1/")
         source = text_file("own.csv", "n,code,a\n2.0,1.50,2\n")

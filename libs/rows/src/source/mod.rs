@@ -12,6 +12,7 @@ mod format;
 mod images;
 mod json;
 mod json_rows;
+mod long_numbers;
 pub mod nan_order;
 mod other_tables;
 mod parquet;
@@ -292,8 +293,11 @@ impl Source {
                 let names = schema.fields().iter().map(|field| field.name().clone());
                 let visible: Vec<Expr> = names
                     .filter(|name| !hidden_columns::is_hidden(name))
-                    .map(|name| partition_types.select(name))
-                    .collect();
+                    .map(|name| {
+                        long_numbers::check_in(partition_types.select(name.clone()), &schema)?
+                            .alias_if_changed(name)
+                    })
+                    .collect::<Result<_, _>>()?;
                 let view = context.table(TABLE).await?.select(visible)?.into_view();
                 context.deregister_table(TABLE)?;
                 context.register_table(TABLE, view)?;
@@ -318,8 +322,11 @@ impl Source {
         if let Some(filter) = &selection.filter {
             let condition = rows.parse_sql_expr(filter)?;
             // The columns of a query have their types already.
-            let condition =
-                if selection.query.is_some() { condition } else { partition_types.cast_in(condition)? };
+            let condition = if selection.query.is_some() {
+                condition
+            } else {
+                long_numbers::check_in(partition_types.cast_in(condition)?, &schema)?
+            };
             rows = rows.filter(condition)?;
             known_rows = None;
         }
