@@ -62,7 +62,8 @@ impl InputFile {
     }
 }
 
-/// The files behind all addresses, sorted by name within each address. For `scored`, see [`delta_files::list`].
+/// The files behind all addresses, each once, sorted by name within each address. For `scored`, see
+/// [`delta_files::list`].
 pub(super) async fn find(
     addresses: &[String],
     scored: &mut BTreeSet<String>,
@@ -82,7 +83,26 @@ pub(super) async fn find(
             files => found.extend(files?),
         }
     }
+    remove_repeated(&mut found);
     Ok(found)
+}
+
+/// Only folders are resolved: links to one file, such as equal photos in a cache, each have their own rows.
+fn remove_repeated(files: &mut Vec<InputFile>) {
+    let mut real_folders = BTreeMap::new();
+    let mut seen = BTreeSet::new();
+    files.retain(|file| {
+        let mut path = Path::new(".").join(&file.name);
+        if !file.file.is_remote()
+            && let Some(folder) = path.parent()
+            && let Some(name) = path.file_name()
+            && let Some(real) =
+                real_folders.entry(folder.to_owned()).or_insert_with(|| fs::canonicalize(folder).ok())
+        {
+            path = real.join(name);
+        }
+        seen.insert((path, file.partitions.clone()))
+    });
 }
 
 /// If the partition in an address has no folder, returns the addresses of those with the same values, such as `month=3/`
@@ -394,6 +414,20 @@ mod tests {
                 .await
                 .unwrap();
             assert_eq!(Vec::from_iter(found.iter().filter_map(|it| it.name.rsplit('/').next())), [expected]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_file_that_is_named_twice_is_found_once() {
+        let folder = folder(&["in/a.csv", "in/b.csv"]);
+        for paths in [&["in", "in/a.csv"][..], &["in/*.csv", "in/../in/a.csv"], &["**/*"]] {
+            let addresses =
+                Vec::from_iter(paths.iter().map(|path| folder.path().join(path).display().to_string()));
+            let found = find(&addresses, &mut BTreeSet::new()).await.unwrap();
+            assert_eq!(
+                Vec::from_iter(found.iter().filter_map(|it| it.name.rsplit('/').next())),
+                ["a.csv", "b.csv"]
+            );
         }
     }
 
