@@ -238,7 +238,14 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
 
     def test_a_quote_that_is_not_closed_hides_no_rows(self):
         _, remarks = self.answers({"1.csv": 'x,note\n1,"nice\n2,ok\n3,fine\n'}, code=2)
-        self.assertIn("a quote in line 2 is not closed", remarks)
+        self.assertIn("a quote in line 2 is not closed; --csv quotes=no", remarks)
+
+    def test_two_stray_quotes_hide_no_rows(self):
+        files = {"1.tsv": 'x\tnote\n1\t"big sale\n2\tok\n3\ttv 40"\n4\tok\n5\tok\n'}
+        self.assertRegex(self.answers(files, code=2)[1], "lines 2 to 4 look like rows.*quotes=no.*quotes=yes")
+        for quotes, expected in [("no", "12345"), ("yes", "145")]:
+            answered, _ = self.answers(files, "--keep", "x", "--csv", f"quotes={quotes}")
+            self.assertEqual([row[0] for row in answered], list(expected))
 
 
 class Choosing(unittest.TestCase):

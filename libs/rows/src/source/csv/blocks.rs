@@ -6,7 +6,7 @@ use memchr::{memchr_iter, memrchr_iter, memrchr2};
 
 use super::super::text::opened::ByteSource;
 use super::dialect::CsvDialect;
-use super::lone_quotes::{self, End};
+use super::lone_quotes::{self, ADVICE, End};
 use super::rewritten::RewritingReader;
 use crate::RowsError;
 
@@ -57,8 +57,7 @@ impl CsvBlocks {
             let read = self.source.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut text);
             if read.map_err(refused)? < BLOCK_BYTES {
                 if let Some(line) = self.follow(&text)?.open_quote {
-                    let reason =
-                        format!("a quote in line {line} is not closed, so that the row goes on to the end");
+                    let reason = format!("a quote in line {line} is not closed; {ADVICE}");
                     return Err(RowsError::Refused(reason));
                 }
                 return Ok((!text.is_empty()).then_some(Block { text, line, is_first, is_last: true }));
@@ -69,8 +68,10 @@ impl CsvBlocks {
                 return Ok(Some(Block { text, line, is_first, is_last: false }));
             }
             if text.len() > ROW_BYTES_MAX {
-                let reason =
-                    format!("a row has more than {} MiB; is a quote not closed?", ROW_BYTES_MAX >> 20);
+                let reason = format!(
+                    "a row has more than {} MiB; if a quote is not closed, {ADVICE}",
+                    ROW_BYTES_MAX >> 20
+                );
                 return Err(RowsError::Refused(reason));
             }
         }
@@ -96,7 +97,7 @@ impl CsvBlocks {
         }
         lone_quotes::follow(text, self.delimiter, self.line).map_err(|line| {
             RowsError::Refused(format!(
-                "the quote that begins a text in line {line} is not closed before other values; --csv quotes=no treats quotes as ordinary characters"
+                "the quote that begins a text in line {line} is not closed before other values; {ADVICE}"
             ))
         })
     }
@@ -145,7 +146,7 @@ mod tests {
     fn a_quote_that_is_not_closed_is_in_the_line_where_it_stands() {
         for text in ["a,b\n1,2\n\n3,\"4\n5,6\n", "a,b\r\n1,2\r\n\r\n3,\"4\r\n5,6\r\n"] {
             let refused = blocks(text).next().err().unwrap().to_string();
-            assert_eq!(refused, "a quote in line 4 is not closed, so that the row goes on to the end");
+            assert_eq!(refused, format!("a quote in line 4 is not closed; {ADVICE}"));
         }
     }
 }

@@ -20,6 +20,8 @@ const IDENTIFIER_BYTES_MIN: usize = 11;
 pub(in crate::source) struct CsvDialect {
     pub delimiter: u8,
     pub style: Style,
+    /// Whether the user has stated what quotes mean.
+    pub are_quotes_stated: bool,
     /// Number of records before the first row: the column names and the lines above them.
     pub records_before_rows: usize,
     /// The column names as the file has them.
@@ -91,7 +93,17 @@ impl CsvDialect {
         let delimiter = layout.delimiter;
         let style = layout.style;
         let records_before_rows = preamble.first_row;
-        Ok(Self { delimiter, style, records_before_rows, header: preamble.names, columns, marks, notes })
+        let are_quotes_stated = form.quotes.is_some();
+        Ok(Self {
+            delimiter,
+            style,
+            are_quotes_stated,
+            records_before_rows,
+            header: preamble.names,
+            columns,
+            marks,
+            notes,
+        })
     }
 }
 

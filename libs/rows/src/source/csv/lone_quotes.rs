@@ -4,6 +4,11 @@
 
 use memchr::{memchr, memchr_iter, memchr2};
 
+use super::dialect::{CsvColumn, CsvDialect};
+use crate::typing::{ColumnType, is_missing, is_missing_number};
+
+pub(super) const ADVICE: &str = "--csv quotes=no treats quotes as ordinary characters";
+
 /// State at the end of a text.
 pub(super) struct End {
     /// Line of the quote that has begun a value and is not closed yet.
@@ -85,9 +90,56 @@ pub(super) fn has_lone_quotes(lines: &str, delimiter: u8) -> bool {
     follow(lines.as_bytes(), delimiter, 1).is_err()
 }
 
+/// Whether a record of several lines is really several rows, between two stray quotes. Each line must be a complete row.
+/// Prose can have the right number of commas by chance, so there must be numbers in their columns too, or tabs.
+pub(super) fn joins_rows(record: &[u8], dialect: &CsvDialect) -> bool {
+    let is_numeric = |column: &CsvColumn| matches!(column.kind, ColumnType::Integer | ColumnType::Number);
+    let fits = |cell: &str, column: &CsvColumn| {
+        !is_numeric(column)
+            || is_missing(cell)
+            || is_missing_number(cell)
+            || column.format.for_parsing(cell).trim().parse::<f64>().is_ok()
+    };
+
+    let width = dialect.columns.len();
+    let mut row_count = 0_usize;
+    for line in record.split(|byte| matches!(byte, b'\n' | b'\r')).filter(|line| !line.is_empty()) {
+        if memchr_iter(dialect.delimiter, line).count() + 1 != width {
+            return false;
+        }
+        let text = String::from_utf8_lossy(line);
+        if !text
+            .split(char::from(dialect.delimiter))
+            .zip(&dialect.columns)
+            .all(|(cell, column)| fits(cell, column))
+        {
+            return false;
+        }
+        row_count += 1;
+    }
+
+    // A single delimiter is no evidence, as in an address whose second line is `12, Main Street`.
+    let enclosed_delimiters = row_count.saturating_sub(1) * width.saturating_sub(1);
+    enclosed_delimiters > 1 && (dialect.delimiter == b'\t' || dialect.columns.iter().any(is_numeric))
+}
+
 #[cfg(test)]
 mod tests {
+    use super::super::CsvFormatOptions;
     use super::*;
+
+    #[test]
+    fn only_lines_that_are_complete_rows_are_joined_rows() {
+        let dialect = CsvDialect::new("id,text\n1,a\n2,b\n", &[], &CsvFormatOptions::default()).unwrap();
+        for (record, expected) in [
+            ("1,\"big sale\r\n2,ok\r\n3,tv 40\"\r", true),
+            ("1,\"Ann Lee\n12, Main Street\"\n", false),
+            ("1,\"Ann Lee\nMain Street, 12\nAustin, TX\"\n", false),
+            ("1,\"id,text\n2,a\n3,b\"\n", false),
+        ] {
+            assert_eq!(joins_rows(record.as_bytes(), &dialect), expected, "{record}");
+        }
+    }
 
     #[test]
     fn only_quotes_that_take_in_other_values_are_refused() {

@@ -10,6 +10,7 @@ use super::super::text::table::{RawRows, Reject, RowReader};
 use super::blocks::Block;
 use super::dialect::CsvDialect;
 use super::header;
+use super::lone_quotes::{self, ADVICE};
 use super::record::{RecordBuffer, RecordValues};
 use crate::RowsError;
 use crate::quarantine::{Cause, RowWarnings};
@@ -68,6 +69,21 @@ impl<'a> CsvReader<'a> {
         Some(line)
     }
 
+    /// Checks the record that was just read, from the byte `start` and the line `line` on.
+    fn refuse_joined_rows(&self, start: usize, line: u64) -> Result<(), RowsError> {
+        let record = &self.block.text[start..self.next.byte];
+        let last_line = self.next.line - u64::from(record.ends_with(b"\n"));
+        if last_line > line
+            && !self.dialect.are_quotes_stated
+            && lone_quotes::joins_rows(record, self.dialect)
+        {
+            return Err(RowsError::Refused(format!(
+                "lines {line} to {last_line} look like rows, but quotes join them into one; {ADVICE}, and --csv quotes=yes reads one row"
+            )));
+        }
+        Ok(())
+    }
+
     fn record_problem(&self, values: RecordValues<'_>) -> Option<String> {
         let width = values.len();
         let expected = self.dialect.columns.len();
@@ -103,7 +119,9 @@ impl RowReader for CsvReader<'_> {
         // The line number of each row.
         let mut numbers = Vec::new();
         while numbers.len() < rows_max {
+            let start = self.next.byte;
             let Some(line) = self.read_record() else { break };
+            self.refuse_joined_rows(start, line)?;
             let Some(values) = self.record.values() else {
                 reject(line, Cause::Encoding, Cause::Encoding.to_string(), Map::new())?;
                 continue;

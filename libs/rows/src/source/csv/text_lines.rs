@@ -37,6 +37,7 @@ impl CsvDialect {
         Some(Self {
             delimiter: NO_DELIMITER,
             style: Style { has_quotes: false, ..Style::PLAIN },
+            are_quotes_stated: false,
             records_before_rows: 0,
             header: Vec::new(),
             columns: vec![column],
