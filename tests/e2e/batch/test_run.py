@@ -311,6 +311,13 @@ class BadRows(unittest.TestCase):
             self.assertEqual([json.loads(line)["id"] for line in answers.splitlines()], ids)
             self.assertEqual(("line 2: " in remarks, "set `--max-errors 100`" in remarks), (True, code == 1), remarks)
 
+    def test_a_pipe_to_json_lines_takes_csv_and_fails_if_all_lines_are_bad(self):
+        arguments = ["churn.onnx", "--from", "-", "--to", "-", "--format", "ndjson", "--keep", "id"]
+        answers, _ = run(*arguments, text=b"id,tenure,fee,contract\n1,5,2.5,month\n2,6,2.5,month\n")
+        self.assertEqual([json.loads(line)["id"] for line in answers.splitlines()], [1, 2])
+        _, remarks = run(*arguments, "--max-errors", 100, text=b'{"id": 1, "tenure": \n', code=1)
+        self.assertIn("no line of standard input could be scored", remarks)
+
     def test_too_many_end_the_work_and_nothing_is_written(self):
         rows = "customer_id,tenure,fee,contract\n" + "1,,2.5,month\n" * 5
         (folder / "all-bad.csv").write_text(rows)

@@ -189,7 +189,7 @@ impl RunArgs {
         self.from.iter().any(|from| starling_streams::is_topic(from))
     }
 
-    /// Whether JSON lines from standard input are scored as they arrive, and written to standard output.
+    /// Whether standard input, if it has JSON lines, is scored as it arrives and written to standard output.
     pub(super) fn streams_lines(&self) -> bool {
         let is_piped = self.from == ["-"] && self.to.as_deref() == Some("-");
         is_piped && self.is_plain() && matches!(self.format, Some(Format::Ndjson))

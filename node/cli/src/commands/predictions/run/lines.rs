@@ -1,19 +1,31 @@
 //! `starling run --from - --to - --format ndjson`: scores the lines of standard input as they arrive.
 
 use std::io::BufRead;
+use std::path::Path;
 
 use starling_streams::{IncomingMessage, MessageScorer, OutgoingMessage};
 use starling_worker::scoring::stream_scorer::StreamScorer;
 use tokio::sync::mpsc;
 
 use super::summary::too_many_bad_rows;
+use crate::commands::analysis::feedback::items::is_json;
 use crate::{CliError, output};
 
 /// Maximum number of lines that are scored together.
 const LINES_AT_ONCE: usize = 1_000;
 
+/// Waits for the first bytes of standard input, and leaves them in its buffer for the next reader.
+pub(super) async fn input_is_table() -> bool {
+    let peek = || {
+        let mut input = std::io::stdin().lock();
+        let Ok(head) = input.fill_buf() else { return false };
+        !is_json(head, Path::new("-"))
+    };
+    tokio::task::spawn_blocking(peek).await.unwrap_or(false)
+}
+
 /// Scores JSON objects, one on each line, as they arrive. Up to `max_errors` lines that cannot be scored are
-/// reported and left out.
+/// reported and left out, unless there are no others.
 pub(super) async fn score_lines(mut scorer: StreamScorer, max_errors: u64) -> Result<(), CliError> {
     let (sender, mut lines) = mpsc::channel(LINES_AT_ONCE);
     // A read of standard input cannot be cancelled, so it has a thread of its own.
@@ -28,6 +40,7 @@ pub(super) async fn score_lines(mut scorer: StreamScorer, max_errors: u64) -> Re
     let score_all = move || {
         let mut number = 0;
         let mut refused = 0;
+        let mut has_predictions = false;
         let mut batch = Vec::new();
         while lines.blocking_recv_many(&mut batch, LINES_AT_ONCE) > 0 {
             let read = batch.drain(..).collect::<Result<Vec<Vec<u8>>, _>>();
@@ -58,10 +71,14 @@ pub(super) async fn score_lines(mut scorer: StreamScorer, max_errors: u64) -> Re
                 }
             }
 
+            has_predictions |= !text.is_empty();
             let pre_commit_hook = scorer.before_commit();
             pre_commit_hook().map_err(CliError::Local)?;
             output::print_text(&String::from_utf8_lossy(&text))?;
             outcome?;
+        }
+        if refused > 0 && !has_predictions {
+            return Err(CliError::No("no line of standard input could be scored".to_owned()));
         }
         Ok(())
     };

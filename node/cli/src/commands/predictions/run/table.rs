@@ -42,7 +42,11 @@ pub(super) async fn run_to_the_end(
 ) -> Result<(), CliError> {
     refuse_version_of_file(&args)?;
     if args.streams_lines() {
-        return lines::score_lines(create_scorer(server, &args).await?, args.max_errors).await;
+        // The model loads before any input arrives, so that the first line does not wait for it.
+        let scorer = create_scorer(server, &args).await?;
+        if !lines::input_is_table().await {
+            return lines::score_lines(scorer, args.max_errors).await;
+        }
     }
     if args.uses_topic() {
         return stream_here(server, args).await;
