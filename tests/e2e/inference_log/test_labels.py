@@ -179,6 +179,13 @@ class LabelsTest(unittest.TestCase):
         self.assertEqual(query("SELECT count(*) FROM feedback WHERE model = 'prices'"), ["1"])
         self.assertEqual(attempt("feedback", "import", folder / "prices.csv", "--map", "value=label").returncode, 0)
 
+    def test_columns_may_be_spelled_as_in_a_spreadsheet(self):
+        serve("spelled", {})
+        decision = predict("spelled", 1, id="1.10")
+        (folder / "spelled.csv").write_text("Row #,Request Id,Value,Observed At\n7,1.10,1,2020-01-01\n")
+        node.run("feedback", "import", folder / "spelled.csv", "--model", "spelled")
+        self.assertEqual(query(f"SELECT time FROM labels WHERE decision = '{decision}'"), ["2020-01-01T00:00:00Z"])
+
     def test_files_of_each_format_are_imported_in_order(self):
         serve("files", {})
         decisions = [predict("files", x, id=f"00{x}") for x in range(5)]
@@ -207,7 +214,9 @@ class LabelsTest(unittest.TestCase):
         self.assertEqual(times, ["2020-01-01T00:00:00Z"])
 
         (folder / "cut.json").write_text('[{"decision": "A", "value": 1}, {"deci')
+        (folder / "empty.csv").touch()
         for arguments, message in [
+            (["empty.csv"], "empty.csv is empty"),
             (["a.csv"], "no column is called decision or request_id; there are order, churned, note"),
             (["a.csv", *mapped], "'request_id' needs 'model'"),
             (["a.csv", *mapped, "--model", "flies"], "names no model"),

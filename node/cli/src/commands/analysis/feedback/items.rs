@@ -48,6 +48,9 @@ impl Items {
         };
         let mut head = Vec::new();
         source.by_ref().take(HEAD_BYTES_MAX).read_to_end(&mut head).map_err(unreadable)?;
+        if head.is_empty() && path.is_file() {
+            return Err(CliError::Local(format!("{file} is empty; check the export that wrote it")));
+        }
         let is_json = is_json(&head, path);
         let source: Box<dyn Read> = Box::new(Cursor::new(head).chain(source));
         if !is_json {

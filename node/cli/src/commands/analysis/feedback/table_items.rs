@@ -9,6 +9,7 @@ use starling_api::feedback_json::ItemDefaults;
 use starling_rows::mapping::plan::has_numbers;
 use starling_rows::quarantine::Quarantine;
 use starling_rows::source::{CsvFormatOptions, JsonRows, Selection, Source};
+use starling_tensors::names::NameIndex;
 use starling_tensors::ranks::number_text;
 use tempfile::NamedTempFile;
 
@@ -57,11 +58,20 @@ impl TableItems {
 
         // The first line of a CSV file is always its header.
         let csv = CsvFormatOptions::new([("names", "yes")]).map_err(CliError::Local)?;
-        let selection = Selection { from: vec![from], texts, csv, ..Selection::default() };
+        let mut selection = Selection { from: vec![from], texts, csv, ..Selection::default() };
         let quarantine = Arc::new(Quarantine::new(None, u64::MAX));
-        let source = Source::open(&selection, Arc::clone(&quarantine)).await.map_err(local_error)?;
+        let mut source = Source::open(&selection, Arc::clone(&quarantine)).await.map_err(local_error)?;
         let columns: Vec<String> = source.columns().iter().map(|column| column.name().clone()).collect();
         let fields = fields_of(&columns, map).map_err(|reason| unreadable(&reason))?;
+
+        // A column such as `Request Id` is known to hold strings only now.
+        let strings = fields.iter().filter(|(_, field)| STRING_FIELDS.contains(field));
+        let texts: Vec<String> = strings.map(|(column, _)| column.to_lowercase()).collect();
+        if texts.iter().any(|column| !selection.texts.contains(column)) {
+            selection.texts = texts;
+            source = Source::open(&selection, Arc::clone(&quarantine)).await.map_err(local_error)?;
+        }
+
         let (read, ignored): (Vec<String>, Vec<String>) =
             columns.into_iter().partition(|column| fields.iter().any(|(name, _)| name == column));
         if !ignored.is_empty() {
@@ -123,9 +133,11 @@ fn local_error(error: starling_rows::RowsError) -> CliError {
 /// Finds the column of each field: the one in `map`, or else the one with the field's name.
 fn fields_of(columns: &[String], map: &[(String, String)]) -> Result<Vec<(String, &'static str)>, String> {
     let all = || STRING_FIELDS.into_iter().chain(OTHER_FIELDS);
+    let names: NameIndex = columns.iter().map(String::as_str).collect();
     let find = |name: &str| {
-        let exact = columns.iter().find(|column| *column == name);
-        exact.or_else(|| columns.iter().find(|column| column.eq_ignore_ascii_case(name))).cloned()
+        let column = &columns[names.find(name)?];
+        // `Observed At` is `observed_at`, but a spreadsheet's `Row #` is not `row`.
+        (name.contains('_') || column.eq_ignore_ascii_case(name)).then(|| column.clone())
     };
     let listed = columns.join(", ");
     let mut fields: Vec<(String, &'static str)> = Vec::new();
