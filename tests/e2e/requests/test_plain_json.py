@@ -139,6 +139,7 @@ class CsvRequests(unittest.TestCase):
         for body in (
             'age,income,plan\n41,0.5,pro\n9007199254740993,,"a ""b"""\n',
             '\ufeffPlan,"age",income\r\npro, 41 ,"0.5"\r\n"a ""b""",9007199254740993,NA',
+            'age,income,plan\n41,0.5,pro\n9007199254740993,,"a ""b"""\n\r\n\n',
             ',age,income,plan\n7,41.0,+.5,pro\n8,9007199254740993,\\N,a "b"\n',
         ):
             for path in ("table:predict", "table/invocations"):
@@ -176,6 +177,8 @@ class CsvRequests(unittest.TestCase):
             ("table:predict", "age,income\n1,2\n", "row 1, field 'plan': is missing"),
             ("table:predict", "age,incom,plan\n1,2,a\n", "did you mean 'income'?"),
             ("table:predict", "age,Age,plan\n1,2,a\n", "field 'Age': is in the header twice"),
+            ("table:predict", f"age;income;plan\n1;2,5;{SECRET}\n", "semicolons or tabs"),
+            ("table/invocations", f'"age"\t"income"\t"plan"\n1\t2\t{SECRET}\n', "semicolons or tabs"),
             ("table:predict", header, "has only a header"),
             ("table:predict", "", "the CSV body is empty"),
             ("table/invocations", "", "the CSV body is empty"),

@@ -56,7 +56,8 @@ impl<'b> CsvBody<'b> {
             .map_err(|error| format!("the CSV body is not UTF-8 at byte {}", error.valid_up_to() + 1))?;
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
         let mut cells = Vec::new();
-        let after_first = split_line(text, &mut cells).map_err(|problem| format!("line 1: {problem}"))?;
+        let after_first = split_line(text, &mut cells)
+            .map_err(|problem| blame_delimiter(text, format!("line 1: {problem}").into()))?;
 
         let rewritten = Bump::new();
         let mut table = JsonTable::new(schema, dialect);
@@ -69,7 +70,10 @@ impl<'b> CsvBody<'b> {
             _ if text.is_empty() => Err("the CSV body is empty".to_owned().into()),
             _ if has_header => columns_of_header(&cells, &table, schema),
             width => columns_by_position(width, &table, schema),
-        }?;
+        }
+        .map_err(|error| blame_delimiter(text, error))?;
+        // With a single column, an empty line is a missing value.
+        let lines = if columns.len() > 1 { lines.trim_end_matches(['\r', '\n']) } else { lines };
         if lines.is_empty() {
             return Err(format!("the CSV body has only a header; if it is a row, {NO_HEADER}").into());
         }
@@ -86,6 +90,15 @@ impl<'b> CsvBody<'b> {
         }
         Ok((read, has_header))
     }
+}
+
+/// Replaces an error about the first line if that line seems to have another delimiter.
+fn blame_delimiter(text: &str, error: RequestError) -> RequestError {
+    let line = text.lines().next().unwrap_or_default();
+    if line.matches([';', '\t']).count() > line.matches(',').count() {
+        return "line 1 has semicolons or tabs between its values; a CSV body needs commas".to_owned().into();
+    }
+    error
 }
 
 fn columns_of_header(
