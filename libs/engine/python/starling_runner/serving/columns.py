@@ -22,6 +22,8 @@ from .packed import Unpacked
 from .wire import MISSING_TEXT
 
 ISO_DATE = re.compile(r"\s*\d{4}-\d\d-\d\d")
+# pandas also takes other zones, but drops abbreviations such as CEST and inverts the sign of GMT+2.
+ISO_TIME = re.compile(ISO_DATE.pattern + r"([T\s]+[\d:.,]+(\s*[AP]M)?\s*(Z|UTC|GMT|[-+]\d[\d:]*)?)?\s*", re.IGNORECASE)
 # Longer than any period that a zone has skipped.
 BEFORE_CHANGE = pandas.Timedelta(days=2)
 # Most rows of a sample that are tried one by one because their lists differ in length.
@@ -181,13 +183,14 @@ class Column:
             return json.loads(text) if self.kind == "json" else self.time(text)
         except (ValueError, OverflowError) as error:
             wanted = "JSON" if self.kind == "json" else f"a {self.kind} in ISO 8601"
-            raise WrongInput(f"input '{self.label}' takes {wanted}, and this value is not one") from error
+            advice = "; write a zone as an offset, as in 2026-07-10T18:00+02:00" if self.kind == "datetime" else ""
+            raise WrongInput(f"input '{self.label}' takes {wanted}, and this value is not one{advice}") from error
 
     def time(self, text: str) -> Any:
         """Parses each value by itself, so that no row decides how another one is read."""
         if self.kind == "duration":
             return pandas.Timedelta(text)
-        if not ISO_DATE.match(text):
+        if not (ISO_DATE.match(text) if self.kind == "date" else ISO_TIME.fullmatch(text)):
             raise ValueError(text)
         time = pandas.Timestamp(text)
         if self.kind == "date":
