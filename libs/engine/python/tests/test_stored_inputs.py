@@ -17,6 +17,7 @@ from sklearn.impute import SimpleImputer
 from sklearn.linear_model import Ridge
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, Normalizer, OneHotEncoder, StandardScaler
+from sklearn.tree import DecisionTreeRegressor
 
 pytestmark = pytest.mark.long
 
@@ -96,6 +97,15 @@ class StoredInputs(RunnerTest):
         inputs = dict.fromkeys(["income", "age"], "FP64")
         stored = self.stored(model, inputs, {"../sample-columns.json": converted})
         np.testing.assert_allclose(stored.predict(TABLE)["output"], model.predict(TABLE))
+
+    def test_an_error_cell_among_the_numbers_of_a_sample_is_missing(self):
+        cells = ["#DIV/0!", "2.5", "3.5"]
+        column = {"type": "other", "has_gaps": False, "rows": 3, "values": cells, "written": cells}
+        converted = json.dumps({"file": "sample.csv", "columns": [{**column, "name": name} for name in TABLE]})
+        for rows in (TABLE, TABLE.to_numpy()):
+            model = DecisionTreeRegressor(max_depth=3).fit(rows, TARGET)
+            pushed = self.load({"model.pkl": model, "../sample-columns.json": converted}, file="model.pkl")
+            np.testing.assert_allclose(pushed.predict(TABLE)["output"], model.predict(rows))
 
     def test_columns_keep_the_names_that_pandas_gave_them(self):
         model = Ridge().fit(TABLE.to_numpy(), TARGET)

@@ -15,6 +15,8 @@ from .sample_names import Names
 # The node has read the sample as `starling run` reads a table, and has written its columns here.
 CONVERTED_FILE = "../sample-columns.json"
 INFINITY = re.compile(r"(?i)[-+]?inf(inity)?")
+# The words of libs/tensors/src/table_cells.rs. They are missing values only for an input that takes numbers.
+MISSING_NUMBERS = ("\\N", "?", "-", ".", "n.a.", "#DIV/0!")
 
 # Says by the name and place of a column whether the model takes it as text; None if the model does not say.
 IsText = Callable[[str, int], bool | None]
@@ -135,9 +137,11 @@ def values_of(label: str, column: dict[str, Any], is_text: bool | None) -> Any:
         return pandas.Series([text if INFINITY.fullmatch(str(text)) else one for one, text in cells], dtype="float64")
     cells = pandas.Series([numpy.nan if value is None else value for value in values])
     if is_text is False and kind != "boolean":
-        # The reader keeps digits with leading zeros as text.
+        # The reader keeps a column as text if it has digits with leading zeros, or a word for a missing number.
         try:
-            return pandas.to_numeric(cells)
+            return pandas.to_numeric(
+                cells.map(lambda cell: numpy.nan if str(cell).strip() in MISSING_NUMBERS else cell)
+            )
         except (ValueError, TypeError):
             pass
     return cells
