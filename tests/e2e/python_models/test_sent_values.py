@@ -90,6 +90,18 @@ REFUSED = [
     {"address": {"floor": "top"}},
 ]
 
+PREMIUM = """
+from pydantic import BaseModel, Field
+class Row(BaseModel):
+    age: float = Field(gt=0)
+    smoker: bool = False
+sample = {"age": 30.0, "smoker": False}
+params = {"k": 1.0}
+independent_rows = True
+def predict_row(row: Row, params):
+    return {"premium": params["k"] * row.age * (30 if row.smoker else 10)}
+"""
+
 
 def setUpModule():
     global folder, node, service
@@ -213,6 +225,33 @@ class SentValues(unittest.TestCase):
         streaming.run("run", "sent", "--from", source, "--to", results, "--on-cluster", "--name", "sent")
         found = [json.loads(message.value())["got"] for message in kafka.read("results", len(rows))]
         self.assertEqual(found, [result["got"] for result in expected(rows)])
+
+
+@pytest.mark.long
+class Explanations(unittest.TestCase):
+    def serve(self, name: str, columns: str = "*", **capture: object) -> None:
+        """The background data has 20 customers of 30 years, and its query also matches a failed request."""
+        node.run("model", "push", name, model(name, PREMIUM))
+        node.apply("Model", name, {"capture": capture})
+        self.assertEqual(predict(name, {"age": -1})[0], 422)
+        self.assertEqual(predict(name, [{"age": 30}] * 20)[0], 200)
+        logged(name, 21)
+        node.apply("Model", name, {"explanations": {"background": f"SELECT {columns} FROM {name}"}})
+        eventually("the background is sampled", lambda: "ready" in node.run("get", "explanations", name))
+
+    def explain(self, name: str, row: object, query: str = "") -> list[float] | str:
+        """The base value and the factors, or the error."""
+        decision = node.post(f"/v1/models/{name}:predict{query}", row)[1]["x-starling-decision"]
+        done = node.attempt("explain", decision, "--factors", "-o", "json")
+        if done.returncode != 0:
+            return done.stderr
+        [found] = json.loads(done.stdout)["factors"]["rows"]
+        return [round(value, 6) for value in (found["base"], *(factor["value"] for factor in found["factors"]))]
+
+    def test_the_background_has_no_failed_request(self) -> None:
+        for name, columns in ("complete", "*"), ("narrow", "decision, version, inputs"):
+            self.serve(name, columns)
+            self.assertEqual(self.explain(name, {"age": 60}), [300, 300])
 
 
 if __name__ == "__main__":

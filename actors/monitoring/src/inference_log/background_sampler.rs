@@ -16,7 +16,7 @@ use starling_resources::controller::{propose, set_statuses, status_update};
 use starling_timing::Backoff;
 
 use super::backgrounds::{declared, has_changed};
-use super::cases::recorded_inputs;
+use super::cases::{LoggedCases, recorded_inputs};
 use super::node_log::{InferenceLogError, InferenceLogInner};
 use crate::explanations::Factors;
 use crate::explanations::frozen::{self, StoredBackground};
@@ -129,10 +129,7 @@ impl InferenceLogInner {
         model: &Model,
         versions: &[Arc<Version>],
     ) -> Result<Vec<DetailUpdate>, InferenceLogError> {
-        let query = factors.background.trim().trim_end_matches(';');
-        // The query is on its own line, because it may end with an SQL comment.
-        let sql = format!("SELECT * FROM (\n{query}\n) ORDER BY random() LIMIT {ROWS}");
-        let rows = self.rows(model.name.as_str(), sql).await?;
+        let rows = self.sample_rows(model.name.as_str(), &factors.background).await?;
         let mut updates = Vec::with_capacity(versions.len());
         for version in versions {
             // Convert the rows to this version's inputs. `decisions` has one prediction id for each usable row, and
@@ -153,6 +150,27 @@ impl InferenceLogInner {
         }
 
         Ok(updates)
+    }
+
+    /// Leaves out failed requests, because one row that the model refuses would fail every explanation.
+    async fn sample_rows(&self, model: &str, query: &str) -> Result<LoggedCases, InferenceLogError> {
+        // The query is on its own line, because it may end with an SQL comment.
+        let all = format!("SELECT * FROM (\n{}\n)", query.trim().trim_end_matches(';'));
+        let sampling = format!("ORDER BY random() LIMIT {ROWS}");
+        let by_outcome = format!("{all} WHERE outcome = 'OK' {sampling}");
+        // The query need not select `outcome`. It is sampled first, so that the join holds few rows in memory.
+        let by_id = format!(
+            "SELECT * FROM ({all} {sampling}) WHERE decision NOT IN (SELECT decision FROM \"{model}\" WHERE outcome <> 'OK')"
+        );
+        for sql in [by_outcome, by_id] {
+            let rows = Box::pin(self.rows(model, sql)).await;
+            if !matches!(rows, Err(InferenceLogError::Mistake(_))) {
+                return rows;
+            }
+        }
+
+        // The query is invalid or has no `decision`. Without a filter, the error is about the user's own text.
+        Box::pin(self.rows(model, format!("{all} {sampling}"))).await
     }
 }
 
