@@ -13,6 +13,8 @@ use starling_engine::process::preload;
 use starling_engine::process::thread_priority::Priority;
 use starling_engine::sessions::local_model::LocalModel;
 use starling_engine::{EngineContext, EngineOptions};
+use starling_inference_log::tables::cases::first_parameters;
+use starling_inference_log::tables::parameters::with_declared_names;
 use starling_monitoring::explanations::worker_protocol::{
     BACKGROUND, ExplainReply, ExplainTask, FACTORS, REQUEST,
 };
@@ -21,6 +23,7 @@ use starling_serving::explanations::to_wire;
 
 use super::{emit, read_request};
 use crate::ScoringError;
+use crate::scoring::local_scorer::{hidden_parameter, replayed_parameters};
 use crate::scoring::remote_calls;
 
 /// Reads a task, carries it out and reports the result.
@@ -54,7 +57,22 @@ fn execute(task: ExplainTask) -> Result<(), Box<dyn Error>> {
         Background::from_request(signature, model.input_rules(), read(&task.folder.join(BACKGROUND))?)?;
     let explainer =
         Explainer::open(model.runtime(), &task.model, signature, model.classes(), background, &task.options)?;
-    let rows = adapt_missing_values(read(&task.folder.join(REQUEST))?, signature, model.input_rules());
+
+    let rules = model.input_rules();
+    let mut rows = adapt_missing_values(read(&task.folder.join(REQUEST))?, signature, rules);
+    if let Some(file) = &task.parameters_from
+        && rules.takes_parameters()
+    {
+        if let Some(name) = hidden_parameter(rules, signature, &task.redacted) {
+            return Err(format!(
+                "the model takes the parameter '{name}', which `capture` drops or hashes; request `factors` with the prediction"
+            )
+            .into());
+        }
+        let logged = with_declared_names(first_parameters(file)?, &rules.parameters);
+        rows.parameters = replayed_parameters(rules, logged);
+    }
+
     let factors = model.explain_request(&explainer, rows, task.seed)?;
     let factors = to_wire(signature, &explainer, "", factors, task.top);
     Ok(std::fs::write(task.folder.join(FACTORS), factors.encode_to_vec())?)

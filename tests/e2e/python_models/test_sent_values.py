@@ -253,6 +253,16 @@ class Explanations(unittest.TestCase):
             self.serve(name, columns)
             self.assertEqual(self.explain(name, {"age": 60}), [300, 300])
 
+    def test_a_prediction_is_explained_with_its_parameters(self) -> None:
+        self.serve("scaled")
+        # The log has a column for each type of a parameter.
+        self.assertEqual(self.explain("scaled", {"age": 60}, "?k=2"), [600, 600])
+        self.assertEqual(self.explain("scaled", {"age": 60}, "?k=0.5"), [150, 150])
+        node.apply("Model", "scaled", {"capture": {"drop": ["k?"]}})
+        self.assertIn("request `factors`", self.explain("scaled", {"age": 60}, "?k=2"))
+        live = node.post("/v1/models/scaled:predict?k=2&factors=1", {"age": 60})[2]
+        self.assertRegex(live, r'"base": ?600')
+
 
 if __name__ == "__main__":
     unittest.main()

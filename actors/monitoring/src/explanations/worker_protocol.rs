@@ -36,6 +36,10 @@ pub struct ExplainTask {
     pub top: usize,
     /// Random seed of the prediction that is explained.
     pub seed: u64,
+    /// A Parquet file of logged rows, the first of which has the request's parameters; `None` for the defaults.
+    pub parameters_from: Option<PathBuf>,
+    /// The names that the inference log drops or hashes.
+    pub redacted: Vec<String>,
     pub preload_libraries: Vec<PathBuf>,
     pub custom_op_libraries: Vec<PathBuf>,
     /// For models of Python; `None` if this node runs none.

@@ -57,6 +57,11 @@ impl InferenceLogInner {
 }
 
 impl LoggedCases {
+    /// The Parquet file with the rows.
+    pub fn file(&self) -> &Path {
+        &self.file
+    }
+
     /// Returns the rows that can be converted to these input tensors. The result may be empty.
     pub async fn cases(&self, inputs: Vec<TensorSpec>) -> Result<Cases, InferenceLogError> {
         take(&self.file, None, inputs).await

@@ -13,12 +13,14 @@ use datafusion::parquet::arrow::ArrowWriter;
 use datafusion::parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use datafusion::parquet::errors::ParquetError;
 use indexmap::IndexMap;
+use serde_json::{Map, Value};
 use starling_rows::RowsError;
 use starling_rows::mapping::{MapOptions, plan, to_tensors};
 use starling_rows::model::{ColumnSpec, Tensor};
 
-use super::column_names::{ValueColumns, decode_suffixed, folded, value_columns};
+use super::column_names::{ValueColumns, decode_suffixed, folded, value_columns, without_type_suffix};
 use super::condition::RowCondition;
+use super::parameters::as_objects;
 use super::search::matches;
 
 /// Recorded rows with the inputs that a model takes from them.
@@ -92,6 +94,20 @@ pub async fn take(
     }
 
     Ok(Cases { incompatible, ..Cases::default() })
+}
+
+/// Reads the request parameters of the first row in a Parquet file with the result of `SELECT *`.
+pub fn first_parameters(file: &Path) -> Result<Map<String, Value>, RowsError> {
+    let rows = read(file)?;
+    let Some(logged) = rows.column_by_name("parameters").and_then(|column| column.as_struct_opt()) else {
+        return Ok(Map::new());
+    };
+    let fields = logged.fields();
+    let names = fields
+        .iter()
+        .map(|field| without_type_suffix(field, fields).unwrap_or_else(|| field.name().as_str()));
+    let objects = as_objects(names.zip(logged.columns()), rows.num_rows())?;
+    Ok(objects.into_iter().next().unwrap_or_default())
 }
 
 /// Merges the logged columns of each input, in all spellings of its name, into one. Other columns keep their names.

@@ -131,7 +131,7 @@ pub(super) fn value_columns<'a>(fields: &'a [FieldRef], name: &str) -> ValueColu
 
 /// Returns `customer` for the column `customer_text`. Such a column is added when strings are logged under a name
 /// whose column already has another type.
-fn without_type_suffix<'a>(field: &'a FieldRef, fields: &[FieldRef]) -> Option<&'a str> {
+pub(super) fn without_type_suffix<'a>(field: &'a FieldRef, fields: &[FieldRef]) -> Option<&'a str> {
     let mut name = field.name().as_str();
     // Return early for most names: a type suffix always begins with `_` and a letter.
     name.rsplit_once('_').filter(|(_, end)| end.starts_with(char::is_alphabetic))?;

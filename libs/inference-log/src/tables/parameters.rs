@@ -18,6 +18,15 @@ pub(crate) fn as_input<'a>(
     columns: impl Iterator<Item = (&'a str, &'a ArrayRef)>,
     rows: usize,
 ) -> Result<ArrayRef, RowsError> {
+    let objects = as_objects(columns, rows)?;
+    Ok(Arc::new(StringArray::from_iter_values(objects.into_iter().map(|it| Value::Object(it).to_string()))))
+}
+
+/// Like [`as_input`], with the parameters of each row as a map.
+pub(super) fn as_objects<'a>(
+    columns: impl Iterator<Item = (&'a str, &'a ArrayRef)>,
+    rows: usize,
+) -> Result<Vec<Map<String, Value>>, RowsError> {
     let mut objects = vec![Map::new(); rows];
     for (column, values) in columns.filter(|(_, values)| values.null_count() < values.len()) {
         let name = decode_suffixed(column).unwrap_or_else(|| column.to_owned());
@@ -38,7 +47,19 @@ pub(crate) fn as_input<'a>(
             object.extend(value.map(|value| (name.clone(), value)));
         }
     }
-    Ok(Arc::new(StringArray::from_iter_values(objects.into_iter().map(|it| Value::Object(it).to_string()))))
+    Ok(objects)
+}
+
+/// The log may have changed a name's case or punctuation, so this restores the spelling that the model declares.
+pub fn with_declared_names(logged: Map<String, Value>, declared: &[String]) -> Map<String, Value> {
+    let spelled = |name: String| {
+        if declared.contains(&name) {
+            return name;
+        }
+        let own = declared.iter().find(|own| folded(own) == folded(&name)).cloned();
+        own.unwrap_or(name)
+    };
+    logged.into_iter().map(|(name, value)| (spelled(name), value)).collect()
 }
 
 /// Runs a model with the given parameters, and leaves out those that it does not take.
@@ -65,15 +86,7 @@ impl WithParameters {
     fn run_group(&self, inputs: Vec<Tensor>, object: &[u8]) -> Result<Vec<Tensor>, RunFailure> {
         let logged: Map<String, Value> = serde_json::from_slice(object)
             .map_err(|_| RunFailure::Rows(format!("'{PARAMETERS_INPUT}' is not a JSON object")))?;
-        // The log may have changed a name's case or punctuation, so restore the spelling that the model declares.
-        let spelled = |name: String| {
-            if self.declared.contains(&name) {
-                return name;
-            }
-            let own = self.declared.iter().find(|own| folded(own) == folded(&name)).cloned();
-            own.unwrap_or(name)
-        };
-        (self.run)(inputs, logged.into_iter().map(|(name, value)| (spelled(name), value)).collect())
+        (self.run)(inputs, with_declared_names(logged, &self.declared))
     }
 }
 

@@ -16,7 +16,7 @@ use starling_engine::devices::Device;
 use starling_engine::explanations::{Background, Explainer, FactorOptions};
 use starling_engine::outputs::output_classes::for_output;
 use starling_engine::sessions::local_model::{LATE_CALL, LocalModel, OutputColumn, TableInput};
-use starling_engine::tensor::input_rules::parameter_of;
+use starling_engine::tensor::input_rules::{InputRules, parameter_of};
 use starling_engine::tensor::written_parameters;
 use starling_engine::{EngineContext, EngineOptions, InferError, named_columns};
 use starling_inference_log::tables::parameters::WithParameters;
@@ -63,6 +63,34 @@ impl ModelFile {
             remote: None,
         }
     }
+}
+
+/// The logged parameters that a model takes, as its request had them.
+pub(crate) fn replayed_parameters(
+    rules: &InputRules,
+    logged: serde_json::Map<String, serde_json::Value>,
+) -> HashMap<String, InferParameter> {
+    let taken =
+        logged.into_iter().filter(|(name, _)| rules.takes_parameter(written_parameters::subject(name)));
+    let mut parameters = taken.map(|(name, value)| (name, parameter_of(value))).collect();
+    written_parameters::restore(&mut parameters);
+    parameters
+}
+
+/// Finds a name that the inference log drops or hashes, and that may be a parameter of the model.
+pub(crate) fn hidden_parameter<'a>(
+    rules: &'a InputRules,
+    signature: &Signature,
+    hidden: &'a [String],
+) -> Option<&'a String> {
+    let hidden_names = NameSet::new(hidden);
+    let declared = rules.parameters.iter().find(|name| hidden_names.has(name));
+    if declared.is_some() || !rules.takes_any_parameter {
+        return declared;
+    }
+    let specs = signature.inputs.iter().chain(&signature.outputs);
+    let tensors = NameSet::new(&specs.map(|spec| spec.name.clone()).collect::<Vec<_>>());
+    hidden.iter().find(|name| !tensors.has(name) && rules.takes_parameter(name))
 }
 
 pub struct LocalScorer {
@@ -139,13 +167,7 @@ impl LocalScorer {
         let scorer = Arc::clone(&self);
         let declared = self.model.input_rules().parameters.clone();
         let run = move |inputs: Vec<Tensor>, logged: serde_json::Map<String, serde_json::Value>| {
-            let rules = scorer.model.input_rules();
-            let taken = logged
-                .into_iter()
-                .filter(|(name, _)| rules.takes_parameter(written_parameters::subject(name)));
-            let mut parameters = taken.map(|(name, value)| (name, parameter_of(value))).collect();
-            written_parameters::restore(&mut parameters);
-            scorer.run_request(inputs, parameters)
+            scorer.run_request(inputs, replayed_parameters(scorer.model.input_rules(), logged))
         };
         Arc::new(WithParameters::new(self, declared, Box::new(run)))
     }
@@ -153,15 +175,7 @@ impl LocalScorer {
     /// Refuses a replay if one of the names that the inference log drops or hashes may be a parameter of the
     /// model.
     pub fn require_logged_parameters(&self, hidden: &[String]) -> Result<(), String> {
-        let rules = self.model.input_rules();
-        let signature = self.signature();
-        let hidden_names = NameSet::new(hidden);
-        let mut found = rules.parameters.iter().find(|name| hidden_names.has(name));
-        if found.is_none() && rules.takes_any_parameter {
-            let specs = signature.inputs.iter().chain(&signature.outputs);
-            let tensors = NameSet::new(&specs.map(|spec| spec.name.clone()).collect::<Vec<_>>());
-            found = hidden.iter().find(|name| !tensors.has(name) && rules.takes_parameter(name));
-        }
+        let found = hidden_parameter(self.model.input_rules(), self.signature(), hidden);
         found.map_or(Ok(()), |name| {
             Err(format!("it takes the parameter '{name}', which `capture` drops or hashes; run the version as a shadow instead"))
         })

@@ -10,7 +10,7 @@ use starling_domain::decision::Decision;
 use starling_domain::{Model, State, Version};
 use starling_engine::explanations::FactorOptions;
 use starling_monitoring::explanations::worker_protocol::{ExplainTask, explain};
-use starling_monitoring::inference_log::{LoggedCases, VersionBackground, recorded_inputs};
+use starling_monitoring::inference_log::{LoggedCases, VersionBackground, recorded_inputs, redacted_names};
 use starling_proto::admin::factor_background_response::Group;
 use starling_proto::admin::model_factors_response::Version as OfVersion;
 use starling_proto::admin::{
@@ -32,6 +32,15 @@ const SAMPLE_ROWS: usize = 100;
 const NEWEST_ROWS: usize = 10_000;
 /// Maximum number of versions to compare.
 const VERSIONS_MAX: usize = 2;
+
+/// The rows to explain. The other fields are those of [`ExplainTask`].
+#[derive(Default)]
+struct Replay {
+    request: ModelInferRequest,
+    seed: u64,
+    parameters_from: Option<PathBuf>,
+    redacted: Vec<String>,
+}
 
 /// Computes the SHAP values of one logged prediction.
 pub(crate) async fn for_decision(
@@ -80,16 +89,26 @@ pub(super) async fn for_rows(
 
     let LoggedRow { decision, row, time, .. } = first;
     let limit = count.map(|count| format!(" LIMIT {count}")).unwrap_or_default();
-    let sql = format!(
-        "SELECT * FROM \"{}\" WHERE time = '{time}' AND decision = '{decision}' AND \"row\" >= {row} ORDER BY \"row\"{limit}",
-        model.name
-    );
-    let rows = running.inference_log.rows(model.name.as_str(), sql).await?;
-    let (requested, _) = rebuild_request(&rows, state, model, version).await?;
+    let name = model.name.as_str();
+    let of_request = format!("FROM \"{name}\" WHERE time = '{time}' AND decision = '{decision}'");
+    let chosen = format!("{of_request} AND \"row\" >= {row} ORDER BY \"row\"{limit}");
+    let rows = running.inference_log.rows(name, format!("SELECT * {chosen}")).await?;
+    let (request, _) = rebuild_request(&rows, state, model, version).await?;
 
-    // Each row of a request has the seed of the row before it plus 1, as when it was served.
-    let seed = seed_of(decision).wrapping_add(u64::from(*row));
-    let factors = compute_factors(node, model, version, background, requested, top as usize, seed).await?;
+    // The log stores a large parameter only in the first row of its request.
+    let first_row = if *row == 0 {
+        rows
+    } else {
+        running.inference_log.rows(name, format!("SELECT * {of_request} ORDER BY \"row\" LIMIT 1")).await?
+    };
+    let replay = Replay {
+        request,
+        // Each row of a request has the seed of the row before it plus 1, as when it was served.
+        seed: seed_of(decision).wrapping_add(u64::from(*row)),
+        parameters_from: Some(first_row.file().to_owned()),
+        redacted: redacted_names(state, name),
+    };
+    let factors = compute_factors(node, model, version, background, replay, top as usize).await?;
     Ok(DecisionFactorsResponse {
         model: model.name.to_string(),
         version: version.label.to_string(),
@@ -129,11 +148,11 @@ pub(crate) async fn for_model(
     let rows = running.inference_log.rows(model.name.as_str(), sql).await?;
     let mut answer = ModelFactorsResponse::default();
     for (version, background) in compared {
-        let (requested, count) = rebuild_request(&rows, &state, model, &version).await?;
+        let (request, count) = rebuild_request(&rows, &state, model, &version).await?;
         let all_factors = usize::MAX;
-        let seed = 0;
+        let replay = Replay { request, ..Replay::default() };
         let AnswerFactors { background, without, rows } =
-            compute_factors(&node, model, &version, background, requested, all_factors, seed).await?;
+            compute_factors(&node, model, &version, background, replay, all_factors).await?;
         let label = version.label.to_string();
         let means = means(&rows);
         answer.versions.push(OfVersion { label, background, rows: count, means, without });
@@ -205,10 +224,10 @@ async fn compute_factors(
     model_entry: &Model,
     version: &Version,
     background: VersionBackground,
-    request: ModelInferRequest,
+    replay: Replay,
     top: usize,
-    seed: u64,
 ) -> Result<AnswerFactors, Status> {
+    let Replay { request, seed, parameters_from, redacted } = replay;
     let model = local_model(node, version).await?;
     let python = python_on_cpu(node, model_entry.name.as_str(), version);
     let VersionBackground { factors, sha256, inputs } = background;
@@ -219,6 +238,8 @@ async fn compute_factors(
         options: factors.options(),
         top,
         seed,
+        parameters_from,
+        redacted,
         preload_libraries: node.settings.preload_libraries.iter().map(Into::into).collect(),
         custom_op_libraries: node.settings.custom_op_libraries.iter().map(Into::into).collect(),
         python,
