@@ -9,6 +9,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
+import pandas as pd
 import pytest
 import warm_python
 from fastapi import FastAPI
@@ -108,7 +109,7 @@ def setUpModule():
     folder = Path(unittest.enterModuleContext(tempfile.TemporaryDirectory(prefix="starling-sent-")))
     unittest.enterModuleContext(warm_python.as_default("pandas", "fastapi"))
     unittest.enterModuleContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
-    node = Node()
+    node = Node("--job-places", str(folder))
     unittest.addModuleCleanup(node.stop)
     node.run("model", "push", "sent", model("sent", CODE), "--max-batch", "8")
 
@@ -260,8 +261,26 @@ class Explanations(unittest.TestCase):
         self.assertEqual(self.explain("scaled", {"age": 60}, "?k=0.5"), [150, 150])
         node.apply("Model", "scaled", {"capture": {"drop": ["k?"]}})
         self.assertIn("request `factors`", self.explain("scaled", {"age": 60}, "?k=2"))
-        live = node.post("/v1/models/scaled:predict?k=2&factors=1", {"age": 60})[2]
-        self.assertRegex(live, r'"base": ?600')
+        path = "/v1/models/scaled:predict?k=2&factors=1"
+        eventually("a live request has them", lambda: '"base":600' in node.post(path, {"age": 60})[2])
+
+    def test_a_prediction_is_explained_with_its_sent_values(self) -> None:
+        self.serve("smokers")
+        self.assertEqual(self.explain("smokers", {"age": "60", "smoker": "yes"}), [900, 900])
+        node.apply("Model", "smokers", {"capture": {"drop": ["customer?"]}})
+        self.assertEqual(self.explain("smokers", {"age": 60, "smoker": True}), [900, 900])
+        self.assertIn("another output", self.explain("smokers", {"age": 60, "smoker": "yes"}))
+
+    def test_a_quality_comparison_gets_the_sent_values(self) -> None:
+        ids = [f"request-{number}" for number in range(60)]
+        pd.DataFrame({"request_id": ids, "truth": 1800.0}).to_parquet(table := folder / "labels.parquet")
+        quality = {"labels": {"from": str(table), "column": "truth", "by": "request_id"}, "task": "regression"}
+        node.run("model", "push", "judged", model("judged", PREMIUM))
+        node.apply("Model", "judged", {"capture": {}, "quality": quality})
+        for request_id in ids:
+            node.post(f"/v1/models/judged:predict?id={request_id}", {"age": 60, "smoker": "yes"})
+        node.run("model", "push", "judged", model("raised", PREMIUM.replace("(30 if", "(42 if")))
+        self.assertRegex(node.run("quality", "judged", "v1", "v2"), r"(?i)mae.*\b720\b")
 
 
 if __name__ == "__main__":

@@ -1,15 +1,17 @@
 //! Holds the background data for SHAP values (factors), and builds requests that mix its rows with the explained
 //! row.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use serde_json::value::RawValue;
 use starling_domain::Signature;
 use starling_domain::models::{DataType, TensorSpec};
 use starling_proto::inference::ModelInferRequest;
 use starling_tensors::bytes_elements::{self, LENGTH_BYTES};
 use starling_tensors::elements::number;
-use starling_tensors::missing::{MISSING_PARAMETER, with_missing_texts};
+use starling_tensors::missing::{MISSING_PARAMETER, SENT_INPUT, with_missing_texts};
 use starling_trees::plan::Value;
 
 use super::ExplainerError;
@@ -276,7 +278,12 @@ impl InputRows {
         let mut first_column = 0;
         for ((spec, given), cells) in signature.inputs.iter().zip(&template.inputs).zip(&self.inputs) {
             let Some(cells) = cells else {
-                inputs.push(repeat_for_rows(spec, given, rows.len()));
+                let originals = if spec.name == SENT_INPUT {
+                    self.mixed_originals(signature, given, rows.clone(), &pick)
+                } else {
+                    None
+                };
+                inputs.push(originals.unwrap_or_else(|| repeat_for_rows(spec, given, rows.len())));
                 continue;
             };
             let mut raw = BytesMut::new();
@@ -293,6 +300,36 @@ impl InputRows {
         let rows = rows.len();
         let concatenable = template.concatenable;
         CheckedRequest { id: String::new(), inputs, rows, concatenable, raw: true, wanted: None }
+    }
+
+    /// Builds [`SENT_INPUT`] for mixed rows, or returns `None` if the explained row has no originals. An original
+    /// replaces the value of its input, so a row that takes this input from the background must not have it.
+    fn mixed_originals(
+        &self,
+        signature: &Signature,
+        given: &CheckedInput,
+        rows: Range<usize>,
+        pick: &impl Fn(usize, usize) -> usize,
+    ) -> Option<CheckedInput> {
+        let InputData::Raw(raw) = &given.data else { return None };
+        let json = bytes_elements::slices(raw).next()?;
+        let originals: BTreeMap<String, &RawValue> = serde_json::from_slice(json).ok()?;
+        let explained_row = self.rows - 1;
+
+        let mut objects = Vec::with_capacity(rows.len());
+        for row in rows {
+            let mut kept = BTreeMap::new();
+            for (name, original) in &originals {
+                let index = signature.inputs.iter().position(|spec| spec.name == *name);
+                let mut columns = index.map_or(0..0, |index| self.columns_of(index));
+                if columns.all(|column| pick(row, column) == explained_row) {
+                    kept.insert(name, original);
+                }
+            }
+            objects.push(serde_json::to_vec(&kept).ok()?);
+        }
+        let (joined, _) = bytes_elements::join(objects.iter().map(Vec::as_slice));
+        Some(stacked(given, objects.len(), InputData::Raw(joined)))
     }
 
     /// The first row as a request. `None` if the rows lack an input that the model requires.

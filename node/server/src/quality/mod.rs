@@ -367,7 +367,7 @@ async fn to_compare(node: &Node, name: &str, version: &Version) -> VersionToComp
             .as_ref()
             .is_ok_and(|files| stored_versions::has_side_effects(node, name, files)),
         remote: file.as_ref().ok().and_then(|files| stored_versions::access(node, name, files)),
-        model: file.map(|file| (file, version.signature.clone())),
+        model: file.map(|file| (file, version.input_forms.complete(&version.signature).into_owned())),
         python: stored_versions::python_on_cpu(node, name, version),
     }
 }

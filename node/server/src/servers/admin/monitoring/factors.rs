@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use prost::Message;
+use serde_json::Value;
 use starling_domain::decision::Decision;
 use starling_domain::{Model, State, Version};
 use starling_engine::explanations::FactorOptions;
@@ -32,6 +33,8 @@ const SAMPLE_ROWS: usize = 100;
 const NEWEST_ROWS: usize = 10_000;
 /// Maximum number of versions to compare.
 const VERSIONS_MAX: usize = 2;
+/// Allows for rounding in FP32 when a replay is compared with the logged output.
+const RELATIVE_TOLERANCE: f64 = 1e-4;
 
 /// The rows to explain. The other fields are those of [`ExplainTask`].
 #[derive(Default)]
@@ -108,12 +111,36 @@ pub(super) async fn for_rows(
         parameters_from: Some(first_row.file().to_owned()),
         redacted: redacted_names(state, name),
     };
+    let has_lost_originals = version.input_forms.takes_sent && !replay.redacted.is_empty();
     let factors = compute_factors(node, model, version, background, replay, top as usize).await?;
+
+    // Such a log cannot distinguish a value that only pydantic converts from a missing one. Only the output shows it.
+    if has_lost_originals {
+        let sql = format!("SELECT outputs {chosen}");
+        let (logged, _) = logged_rows::query::<Value>(node, name, sql).await?;
+        if factors.rows.iter().zip(&logged).any(|(found, logged)| contradicts(found, &logged["outputs"])) {
+            return Err(Status::failed_precondition(
+                "the replay gives another output than the logged one, and `capture` keeps some sent values out of the inference log; request `factors` with the prediction",
+            ));
+        }
+    }
+
     Ok(DecisionFactorsResponse {
         model: model.name.to_string(),
         version: version.label.to_string(),
         factors: Some(factors),
     })
+}
+
+/// Whether the factors add up to another number than the logged output. False if the log does not have that number.
+fn contradicts(row: &RowFactors, outputs: &Value) -> bool {
+    let element = || {
+        let (name, position) = row.output.strip_suffix(']')?.rsplit_once('[')?;
+        outputs[name][position.parse::<usize>().ok()?.checked_sub(1)?].as_f64()
+    };
+    let Some(logged) = outputs[row.output.as_str()].as_f64().or_else(element) else { return false };
+    let total = row.base + row.others + row.factors.iter().map(|factor| factor.value).sum::<f64>();
+    row.scale == "answer" && (total - logged).abs() > RELATIVE_TOLERANCE * logged.abs().max(row.base.abs())
 }
 
 /// Computes each requested version's feature importance over a sample of the logged requests.
@@ -200,7 +227,11 @@ async fn rebuild_request(
     model: &Model,
     version: &Version,
 ) -> Result<(ModelInferRequest, u32), Status> {
-    let inputs = recorded_inputs(state, model.name.as_str(), version);
+    let mut inputs = recorded_inputs(state, model.name.as_str(), version);
+    // A pydantic model also gets the values as they were sent, in an input after the registered ones.
+    let complete = version.input_forms.complete(&version.signature);
+    inputs.extend_from_slice(&complete.inputs[version.signature.inputs.len()..]);
+
     let is_recorded = |name: &str| inputs.iter().any(|input| input.name == name);
     let required = version.signature.essential_inputs();
     if let Some(unlogged) = required.map(|spec| spec.name.as_str()).find(|name| !is_recorded(name)) {
@@ -243,7 +274,7 @@ async fn compute_factors(
         preload_libraries: node.settings.preload_libraries.iter().map(Into::into).collect(),
         custom_op_libraries: node.settings.custom_op_libraries.iter().map(Into::into).collect(),
         python,
-        signature: version.signature.clone(),
+        signature: version.input_forms.complete(&version.signature).into_owned(),
     };
     let factors = explain(task, &request, &inputs).await.map_err(Status::failed_precondition)?;
     Ok(AnswerFactors { background: sha256, ..factors })
