@@ -105,6 +105,14 @@ class Predictions(StackedTest):
         self.assertEqual(self.score("mixed", n=4), 8)
         self.assertEqual(self.predict("mixed", {"n": 0.5})[0], 400)
 
+    @pytest.mark.long
+    def test_an_upstream_model_gets_the_parameters_that_sends_allows(self) -> None:
+        code = "sample = {'x': [1.5]}\nparams = {'k': 1.0}\n"
+        self.serve_code("scaled", code + "def predict(rows, params): return {'score': rows['x'] * params['k']}")
+        for name, sends, score in ("open", {}, 6), ("named", {"sends": ["x", "k"]}, 6), ("few", {"sends": ["x"]}, 3):
+            self.serve_sum(name, "s", inputs={"s": bound("scaled", **sends)})
+            self.assertEqual(json.loads(self.node.post(f"/v1/models/{name}:predict?k=2", {"x": 3})[2])["score"], score)
+
     def test_only_the_downstream_model_ranks(self):
         self.serve_sum("appeal", "stars", rank={"items": "item", "top": 1})
         self.serve_sum("feed", "s", "boost", inputs={"s": bound("appeal")}, rank={"items": "item", "top": 2})

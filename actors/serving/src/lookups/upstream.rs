@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use starling_engine::error::RunFault;
 use starling_engine::message_tensors::{self, cast_input, retain_inputs};
+use starling_engine::parameters::is_for_server;
+use starling_engine::tensor::written_parameters;
 use starling_engine::{InferError, named_columns};
 use starling_proto::inference::ModelInferRequest;
 
@@ -13,6 +15,7 @@ use super::fetch::{FetchContext, Fetched, Task};
 use super::fill::{InputSources, takes};
 use super::links::Link;
 use crate::context::{Downstream, RequestContext, SentDetails};
+use crate::explanations::FACTORS_REQUEST_PARAMETER;
 use crate::fault::Fault;
 use crate::request_schema::RequestSchema;
 use crate::request_schema::upstream::{LINE_MAX, Upstream, wider};
@@ -104,7 +107,8 @@ pub(super) fn row_count(request: &ModelInferRequest, schema: &RequestSchema) -> 
     rows.max().unwrap_or(1)
 }
 
-/// The fields of the downstream request that the upstream model gets, each in that model's type.
+/// The fields of the downstream request that the upstream model gets, each in that model's type, and the caller's
+/// own parameters. Only the node that runs a version knows which of these it declares.
 fn request_for(
     model: &str,
     upstream: &Upstream,
@@ -119,6 +123,13 @@ fn request_for(
         raw_input_contents: sent.raw_input_contents.clone(),
         ..ModelInferRequest::default()
     };
+    for (name, value) in &sent.parameters {
+        let subject = written_parameters::subject(name);
+        if !is_for_server(subject) && subject != FACTORS_REQUEST_PARAMETER && upstream.may_get(subject) {
+            request.parameters.insert(name.clone(), value.clone());
+        }
+    }
+
     for matrix in schema.matrices.iter().filter(|matrix| upstream.field_for(&matrix.input.name).is_none()) {
         if request.inputs.iter().any(|input| matrix.is(&input.name, &input.shape)) {
             named_columns::split(&mut request, matrix)?;

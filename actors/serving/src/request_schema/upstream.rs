@@ -19,7 +19,7 @@ pub const LINE_MAX: usize = 4;
 pub struct Upstream {
     /// Empty if the upstream model's route decides.
     pub version: String,
-    /// The only fields that the model gets; `None` for all that it knows.
+    /// The only fields and parameters that the model gets; `None` for all that it knows.
     pub sends: Option<Vec<String>>,
     /// `None` if the model or the version does not exist, or the line is a cycle or too long.
     pub schema: Option<Arc<RequestSchema>>,
@@ -49,8 +49,12 @@ impl Upstream {
     }
 
     fn gets(&self, field: &RequestField) -> bool {
-        field.looked_up.as_ref().is_none_or(|source| source.is_overridable)
-            && self.sends.as_ref().is_none_or(|sends| sends.iter().any(|it| are_same_name(it, &field.name)))
+        field.looked_up.as_ref().is_none_or(|source| source.is_overridable) && self.may_get(&field.name)
+    }
+
+    /// Whether `sends` allows this field or parameter.
+    pub(crate) fn may_get(&self, name: &str) -> bool {
+        self.sends.as_ref().is_none_or(|sends| sends.iter().any(|it| are_same_name(it, name)))
     }
 
     /// The fields that the model may get.
