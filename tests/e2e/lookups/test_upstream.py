@@ -14,7 +14,7 @@ from stores import Kafka
 from sum_model import sum_of
 from tritonclient import grpc
 
-from node import MODELS, Node, contents_under, eventually, listed
+from node import MODELS, ROOT, Node, contents_under, eventually, listed
 
 FRAUD_SCORE = bound("fraud", "probabilities[class=1]")
 
@@ -224,6 +224,16 @@ class Logs(StackedTest):
         self.assertEqual(self.node.query("SELECT inputs.x AS x FROM base"), [{"x": 2}])
         value = np.float32(31337.25).tobytes()
         self.assertEqual([path for path, data in contents_under(self.node.data).items() if value in data], [])
+
+    def test_the_guides_join_has_every_row_also_after_a_broadcast(self) -> None:
+        self.serve_sum("churn", "x", capture={})
+        self.serve_sum("blend", "linear_score", "y", inputs={"linear_score": bound("churn")}, capture={})
+        for x in 10, [20, 30, 40]:
+            self.assertEqual(self.predict("blend", {"x": x, "y": [1, 2, 3]})[0], 200)
+        guide = (ROOT / "docs/guides/deploy/stacked-models.md").read_text()
+        joined = self.node.query(guide.split("```sql")[1].split("```")[0])
+        pairs = sorted((row["inputs"]["x"], row["outputs"]["score"]) for row in joined)
+        self.assertEqual(pairs, [(10, 11), (10, 12), (10, 13), (20, 21), (30, 32), (40, 43)])
 
     def test_a_later_drop_holds_in_the_other_log_too(self):
         self.serve_sum("open", "income", "km", capture={})
