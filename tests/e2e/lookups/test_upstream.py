@@ -99,6 +99,16 @@ class Predictions(StackedTest):
         self.assertEqual(status, 200, answer)
         self.assertEqual(answer["outputs"][0]["data"], np.float32(query["data"]).tolist() * 3)
 
+    @pytest.mark.long
+    def test_rows_without_names_are_refused_with_the_names_to_send(self) -> None:
+        self.serve_sum("doubled", "age")
+        _, file = self.train("wide", np.eye(3)[:, :2], [0, 1, 1])
+        self.node.serve("wide", "v1", file, "--columns", "age,premium")
+        self.node.apply("Model", "wide", {"inputs": {"premium": bound("doubled")}})
+        for matrix in [[10]], [[10, 20]]:
+            self.assertIn("by name (age)", self.predict("wide", matrix)[1]["error"])
+        self.assertEqual(self.predict("wide", {"age": 10})[0], 200)
+
     def test_each_model_gets_its_own_numeric_type(self):
         self.node.serve("counts", "v1", onnx_file.identity([("n", "score", "INT64", [-1])]))
         self.serve_sum("mixed", "n", "s", inputs={"s": bound("counts")})

@@ -569,7 +569,7 @@ fn missing_inputs<'a>(
             }
         } else if lookup.upstream.is_some() {
             return Err(InferError::InvalidArgument(format!(
-                "input '{name}' of model '{}' comes from model '{}', so a request must not have it; leave it out, or set `override: true` for the input",
+                "input '{name}' of model '{}' comes from model '{}', so a request must not have it; send only the other fields, by name, or set `override: true` to use the sent value instead",
                 routed.model.model.name, lookup.name
             )));
         } else {

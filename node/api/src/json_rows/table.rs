@@ -97,7 +97,17 @@ impl<'s, 'j> JsonTable<'s, 'j> {
 
     /// The fields of a row without names, if their order is known. A column that a release has dropped has no field.
     pub(super) fn ordered_fields(&self, width: impl FnOnce() -> usize) -> Option<Vec<Option<usize>>> {
-        Some(self.schema.column_order(width)?.iter().map(|name| self.find(name)).collect())
+        let order = self.schema.column_order(width)?;
+        (!self.has_bound_input(order)).then(|| order.iter().map(|name| self.find(name)).collect())
+    }
+
+    /// Whether a lookup or an upstream model provides one of these columns, so that no request may have them all.
+    fn has_bound_input(&self, columns: &[String]) -> bool {
+        self.schema.has_lookups()
+            && columns
+                .iter()
+                .filter_map(|name| self.schema.field(name)?.looked_up.as_ref())
+                .any(|source| !source.is_overridable)
     }
 
     /// Adds rows that are lists with one value for each of `indexes`. A value without an index is left out.
@@ -586,6 +596,15 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let main = &self.schema.main;
         let is_list = kind == JsonKind::List;
         let matrix = if is_list { main.matrix.as_ref().map(|matrix| &matrix.name) } else { None };
+        let named_matrix = self.schema.matrices.iter().find(|it| Some(&it.input.name) == matrix);
+        // No order fits a width of 0, so this gives only the order of separate inputs.
+        let columns = named_matrix.map(|it| it.columns.as_slice()).or_else(|| self.schema.column_order(|| 0));
+        if is_list && columns.is_some_and(|columns| self.has_bound_input(columns)) {
+            return Err(format!(
+                "row 1: a lookup or an upstream model provides some of the model's columns; send the other fields by name ({})",
+                self.names()
+            ));
+        }
         if let Some(name) = matrix.or(main.unnamed.as_ref()) {
             return self.index_of(name, None);
         }
