@@ -159,6 +159,13 @@ class SentValues(unittest.TestCase):
             self.assertEqual(status, 422, (row, answer))
             self.assertIn(f"row 2: field '{next(iter(row))}", answer["error"])
 
+    @pytest.mark.long
+    def test_values_that_pydantic_refuses_are_bad_data(self) -> None:
+        node.run("model", "push", "validated", folder / "sent")
+        self.assertEqual({predict("validated", {"member": "perhaps"})[0] for _ in range(30)}, {422})
+        finding = "30 of 30 requests were refused, the last for `member`"
+        eventually("the input is named", lambda: finding in " ".join(node.attempt("status").stdout.split()))
+
     def test_what_only_starling_converts_still_works(self):
         rows = [{"name": 7}, {"grade": 2}, {"visits": None}, {"visits": ""}]
         self.assertEqual(predict("sent", rows), (200, expected([{"name": "7"}, {"grade": "2"}, {}, {}])))

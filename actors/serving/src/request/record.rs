@@ -111,6 +111,13 @@ impl OpenRecord<'_> {
                     Failure::Refused(input_in_refusal(&model.schema, &refusal)),
                 );
             }
+            // A model's own validation names the input. Other declined requests are its decision, and no bad data.
+            Err(error) if Fault::new(error) == Fault::Declined && context.transaction.is_none() => {
+                let reason = error.reason();
+                if let Some(input) = input_in_refusal(&model.schema, reason.with_quotation()) {
+                    input_health.count(model, context, Failure::Refused(Some(input)));
+                }
+            }
             Ok(_) if count.has_non_finite_score() => {
                 let label = facts.counted_version().version.version.label.as_str();
                 input_health.count(model, context, Failure::NonFinite(label));
