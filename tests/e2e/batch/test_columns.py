@@ -58,7 +58,7 @@ class Features(unittest.TestCase):
         odd = "id,a,b,c\n7,1,2,3\n8,4,?,6\n9,7,8,x\n"
         _, remarks = run("row", odd, code=2)
         self.assertIn("numbers: id, a; these may be numbers or not: b ('?'), c ('x')", remarks)
-        self.assertIn("such as --map a,b,c=X", remarks)
+        self.assertIn("with --map COLUMN,COLUMN,…=X", remarks)
         answers, remarks = rows("row", odd, "--keep", "id", "--map", "a,b,c=X", "--max-errors", "1")
         self.assertEqual(answers, [{"id": 7, "y": [1, 2, 3]}, {"id": 8, "y": [4, None, 6]}])
         self.assertIn("the model read X from a, b, c", remarks)
@@ -66,6 +66,11 @@ class Features(unittest.TestCase):
         self.assertIn("in.csv, line 4, column 'c': 'x' is not a number", remarks)
         [bad] = map(json.loads, (folder / "scores.ndjson.bad-rows.ndjson").read_text().splitlines())
         self.assertEqual(bad["values"], {"id": 9, "a": 7, "b": "8", "c": "x"})
+
+    def test_the_advice_does_not_pick_the_target(self):
+        table = "YearsExperience,Salary\n2,40000\n"
+        self.assertIn("--map COLUMN=fee names", run("fee", table, code=2)[1])
+        self.assertEqual(rows("fee", table, "--map", "YearsExperience=fee")[0][0]["y"], 2)
 
     def test_json_rows_may_leave_fields_out_and_none_moves(self):
         lines = '{"b": 2, "c": 3}\n{"a": 1, "b": 2, "c": 3}\n'

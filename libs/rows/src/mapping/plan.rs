@@ -454,19 +454,11 @@ fn feed_from_remaining_columns(input: &ColumnSpec, free: &[&FieldRef]) -> Result
 
     let takes = values.map_or_else(|| "some".to_owned(), |values| values.to_string());
 
-    // Identifiers usually come before the features.
-    let feature_count = usize::try_from(values.unwrap_or(1)).unwrap_or(1);
-    let (others, features) = matching.split_at(matching.len().saturating_sub(feature_count));
+    // The advice names no columns, because nothing tells a feature from an identifier or the target.
     let name = &input.name;
-    let advice = match others {
-        [] => format!("--map COLUMN,COLUMN,…={name} names the columns that feed it"),
-        _ if features.len() > NAMES_DISPLAYED => {
-            format!("--keep names the columns that are not features, such as --keep {}", others.join(","))
-        }
-        _ => format!(
-            "Name the features in the order of the training, such as --map {}={name}",
-            features.join(",")
-        ),
+    let advice = match values {
+        Some(1) => format!("--map COLUMN={name} names the column that feeds it"),
+        _ => format!("Name the features in the order of the training with --map COLUMN,COLUMN,…={name}"),
     };
 
     let description = format!(
@@ -644,7 +636,7 @@ mod tests {
         let mut table = columns(&[("id", DataType::Int64), ("a", DataType::Int64), ("plan", DataType::Utf8)]);
         table.push(in_doubt("b", "?"));
         let refused = plan(&table, &matrix, &MapOptions::default()).unwrap_err().to_string();
-        let expected = "there are 2 of numbers: id, a; these may be numbers or not: b ('?'). Name the features in the order of the training, such as --map a,b=X";
+        let expected = "there are 2 of numbers: id, a; these may be numbers or not: b ('?'). Name the features in the order of the training with --map COLUMN,COLUMN,…=X";
         assert!(refused.ends_with(expected), "{refused}");
         let keep = MapOptions { keep: Some(names(&["id"])), ..MapOptions::default() };
         let (mapping, _) = plan_with_guess(&table, &matrix, &keep).unwrap();
