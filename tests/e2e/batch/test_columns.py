@@ -93,7 +93,16 @@ class Features(unittest.TestCase):
             _, remarks = run(model, table, code=2)
             self.assertIn(f"no column is called '{model}'", remarks)
             run(model, table, *shlex.split(remarks.rpartition(" add ")[2]))
-        self.assertEqual(rows("fee", "amount\n2\n")[0], [{"amount": 2, "y": 2}])
+
+    def test_a_lone_column_with_another_meaning_feeds_no_named_input(self):
+        for table, flags in [("Salary\n2\n", []), ("id,Salary\n7,2\n", ["--keep", "id"])]:
+            _, remarks = run("fee", table, *flags, code=2)
+            self.assertIn("no column is called 'fee'", remarks)
+            self.assertEqual(rows("fee", table, *flags, *shlex.split(remarks.rpartition(" add ")[2]))[0][0]["y"], 2)
+        for header in ("x", "f0", "V1"):
+            self.assertEqual(rows("fee", f"{header}\n2.5\n")[0][0]["y"], 2.5)
+        self.assertEqual(rows("fee", "2.5\n3.5\n", "--csv", "names=no")[0][0]["y"], 2.5)
+        self.assertEqual(rows("note", "it came late\n", "--csv", "delimiter=none")[0][0]["y"], "it came late")
 
     def test_large_integers_in_a_list_keep_their_digits(self):
         (folder / "ids.onnx").write_bytes(onnx_file.identity([("ids", "y", "INT64", [-1, 2])]))

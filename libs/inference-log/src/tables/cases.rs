@@ -63,7 +63,11 @@ pub async fn take(
         .map(|(name, values)| (Arc::new(Field::new(name, values.data_type().clone(), true)), values))
         .unzip();
     let options = MapOptions { maps: Vec::new(), keep: Some(Vec::new()) };
-    let feeds = plan::plan(&fields, inputs, &options)?.feeds;
+    let feeds = match fields.len() {
+        // The column is the model's only input, under the name that another version gave it.
+        1 => plan::plan_with_guess(&fields, inputs, &options)?.0.feeds,
+        _ => plan::plan(&fields, inputs, &options)?.feeds,
+    };
     let mut input_rows = RecordBatch::try_new(Arc::new(Schema::new(fields)), columns)?;
     let mut incompatible = None;
 

@@ -27,6 +27,9 @@ const GENERIC_NAMES: [&str; 12] = [
     "documents",
 ];
 
+/// The stems of numbered columns, such as `column_1` in a file without a header, `f0` in XGBoost and `V1` in R.
+const POSITION_STEMS: [&str; 5] = ["column", "col", "feature", "f", "v"];
+
 /// Columns that would feed an input only because they remain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ColumnGuess {
@@ -35,12 +38,14 @@ pub struct ColumnGuess {
 }
 
 impl ColumnGuess {
-    /// `None` for columns whose names are only their positions, and for a single column that is the only one of its
-    /// table or feeds an input without a meaningful name. `has_others` is whether further columns remain.
+    /// `None` for columns whose names are only their positions, and for a single column that feeds an input without a
+    /// meaningful name. If no further columns remain (`has_others`), it is enough that either name says nothing.
     pub(super) fn new(input: &ColumnSpec, feed: &InputColumns, has_others: bool) -> Option<Self> {
         let InputColumns::Columns(columns) = feed else {
             let is_scalar = row_axes(&input.shape).iter().all(|length| *length == 1);
-            let is_guess = has_others && is_scalar && !is_generic(feature_name(input));
+            let name = feature_name(input);
+            let has_nameless_side = is_nameless(name) || feed.columns().iter().all(|it| is_nameless(it));
+            let is_guess = is_scalar && !is_generic(name) && (has_others || !has_nameless_side);
             return is_guess.then(|| Self { input: input.clone(), columns: feed.columns().to_vec() });
         };
         let is_feature =
@@ -105,6 +110,14 @@ fn feature_name(input: &ColumnSpec) -> &str {
 fn is_generic(name: &str) -> bool {
     let name = name.to_lowercase();
     name.contains("input") || GENERIC_NAMES.contains(&name.trim_matches(|sign: char| !sign.is_alphabetic()))
+}
+
+/// Whether the name is generic, or only a position.
+fn is_nameless(name: &str) -> bool {
+    let stem = name.trim_end_matches(|sign: char| sign.is_ascii_digit());
+    let is_numbered = stem.len() < name.len();
+    let stem = stem.trim_end_matches(['_', ' ']).to_lowercase();
+    is_generic(name) || is_numbered && POSITION_STEMS.contains(&stem.as_str())
 }
 
 /// Whether the names are one stem with consecutive numbers, such as `0,1,2` or `f1,f2`.
