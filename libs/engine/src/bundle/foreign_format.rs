@@ -40,6 +40,12 @@ net = keras.saving.load_model(\"model.keras\", compile=False)
 sample = numpy.zeros((2, *net.input_shape[1:]), \"float32\")  # rows like real ones
 def predict(rows):
     return net.predict_on_batch(rows)";
+const CATBOOST_JSON: &str = "a CatBoost model in JSON; push the file that this saves:
+
+from catboost import CatBoost
+CatBoost().load_model(\"model.json\", format=\"json\").save_model(\"model.cbm\")";
+/// CatBoost sorts its keys, and writes `ctr_data` only for categorical features.
+const CATBOOST_FIRST_KEYS: [&str; 2] = ["\"ctr_data\"", "\"features_info\""];
 const PICKLE: &str =
     "a Python pickle, as pickle and joblib write it; push that file itself, without ONNX around it";
 pub(super) const SAVED_MODEL: &str = "a TensorFlow SavedModel; make ONNX of its folder with \
@@ -171,6 +177,10 @@ fn text(head: &[u8]) -> Option<String> {
     if text.starts_with('<') && text.to_lowercase().contains("<html") {
         return Some(WEB_PAGE.to_owned());
     }
+    let members = text.strip_prefix('{').unwrap_or_default().trim_start();
+    if CATBOOST_FIRST_KEYS.into_iter().any(|key| members.starts_with(key)) {
+        return Some(CATBOOST_JSON.to_owned());
+    }
     let first_line: String =
         text.lines().next().unwrap_or_default().chars().take(TEXT_CHARS_DISPLAYED).collect();
     Some(format!("a text that begins with '{first_line}'; push the .onnx file, or the folder of a model.py"))
@@ -204,6 +214,8 @@ mod tests {
             (b"GGUF\x03", "llama.cpp"),
             (b"\n<!DOCTYPE html>\n<html lang=\"en\">", "/resolve/"),
             (b"\xef\xbb\xbf<HTML><head>", "a web page"),
+            (b"{\n  \"features_info\":\n    {", "save_model(\"model.cbm\")"),
+            (b"{\"ctr_data\": {", "a CatBoost model in JSON"),
             (b"Entry not found\n", "a text that begins with 'Entry not found'"),
             (b"{\"error\": \"Unauthorized\"}", "a text that begins with '{\"error\": \"Unauthorized\"}'"),
             // The head ends within the last character.
