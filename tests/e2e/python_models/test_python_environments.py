@@ -190,6 +190,12 @@ class Installed(Case):
         model = written({"model.py": PLAIN, "requirements.txt": "numpy==1.19.5\n"})
         self.assert_refused(node, model, "STARLING_PYTHON_PACKAGES=install")
 
+    def test_the_requirements_of_a_web_app_can_be_left_out(self):
+        model = written({"model.py": PLAIN, "requirements.txt": "streamlit==0.1.0\n"})
+        self.assert_refused(node, model, "add the line `requirements.txt` to .starlingignore")
+        (model / ".starlingignore").write_text("requirements.txt\n")
+        node.run("model", "push", "without-app", model)
+
     @pytest.mark.long
     def test_the_other_files_refuse_nothing(self):
         files = {

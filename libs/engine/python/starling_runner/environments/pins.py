@@ -24,7 +24,8 @@ def check() -> None:
     if wrong := [words for words, is_grave in unmet.items() if is_grave]:
         raise NotServable(
             f"{REQUIREMENTS} asks for {'; '.join(wrong)} for {sys.executable}. Install what is missing, or "
-            f"{versions.LET_INSTALL}"
+            f"{versions.LET_INSTALL}. If the model does not need a package, such as that of a web app, remove its line, "
+            f"or add the line `{REQUIREMENTS}` to .starlingignore"
         )
     note_unmet(REQUIREMENTS, list(unmet))
     for compare in (compare_other_packages, compare_python):
