@@ -25,7 +25,17 @@ from typing import Any
 
 import cloudpickle
 
-from . import adapters, arrow_data, changed_settings, frames, inspection, json_values, training_mode, unused_columns
+from . import (
+    adapters,
+    arrow_data,
+    changed_settings,
+    frames,
+    inspection,
+    json_values,
+    stats_results,
+    training_mode,
+    unused_columns,
+)
 from .binary import Binary
 from .errors import InvalidRequest, explained
 from .project_files import CODE, ProjectFiles
@@ -326,7 +336,7 @@ def write_pickle(model: Any, path: Path, title: str, tables: Sequence[Any] = ())
     advice = "Push a function of the rows from a module of your project, and let that module load or create the object"
     with open(path, "wb") as file, explained(f"pickling {title} failed", advice):
         saver = Saver(file, tables)
-        saver.dump(model)
+        saver.dump(stats_results.without_rows(model))
     arrow_data.refuse_unused_values(saver.arrow_arrays, title)
 
 

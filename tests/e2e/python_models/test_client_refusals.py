@@ -9,9 +9,11 @@ import sys
 import types
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
+import statsmodels.api as sm
 import statsmodels.formula.api as formulas
 from starling_client import InvalidRequest, saving
 from starling_client.binary import Binary
@@ -243,3 +245,25 @@ def test_a_formula_is_uploaded_without_the_columns_that_it_does_not_name(pickled
     assert b"example.com" not in written
     assert "email" in fitted.model.data.frame
     assert list(pickle.loads(written).predict(train[:5])) == pytest.approx(list(fitted.predict(train[:5])))
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", ["OLS", "GLM", "Logit", "MNLogit"])
+def test_results_of_arrays_are_uploaded_without_their_rows(pickled, kind):
+    random = np.random.default_rng(0)
+    rows, targets = sm.add_constant(random.random((9000, 2))), random.integers(0, 2, 9000)
+    fitted = getattr(sm, kind)(targets, rows).fit()
+    written = pickled(fitted)
+    assert len(written) < len(targets)
+    assert fitted.model.exog.shape == rows.shape
+    np.testing.assert_array_equal(pickle.loads(written).predict(rows), fitted.predict(rows))
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+def test_a_time_series_keeps_its_data(pickled):
+    series, rows = np.sin(np.arange(50)), np.arange(50.0)[:, None]
+    fitted = sm.tsa.AutoReg(series, 1, exog=rows).fit()
+    loaded = pickle.loads(pickled(fitted))
+    np.testing.assert_array_equal(loaded.forecast(2, rows[:2]), fitted.forecast(2, rows[:2]))
