@@ -131,6 +131,8 @@ class Hints(NativeTest):
     def hint_to_choose_among_subfolders(self):
         folder = self.project({"data/rows.pkl": ROWS, "models/new.pkl": MODEL})
         file, flag = self.hint(r"data/rows.pkl \(.*?\), (\S+) \(.*`(--steps) PATH`", folder)
+        [line] = self.hint(r"before its line\. (\S+)", folder, flag, file)
+        (folder / ".starlingignore").write_text(line)
         self.assert_serves(ALONE, folder, flag, file)
 
     def hint_to_push_the_folder_of_mlflow(self):

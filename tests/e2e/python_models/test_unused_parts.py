@@ -113,18 +113,35 @@ def test_saved_means_are_refused(node, tmp_path):
     assert "train_mean.npy" in refusal(node, "model", "push", "centred", tmp_path)
 
 
-def test_data_scripts_and_other_models_pass_in_silence(node, tmp_path):
+def test_scripts_and_other_models_pass_in_silence(node, tmp_path):
     whole = pickle.dumps(make_pipeline(SCALER, MODEL))
     files = {
         "model.pkl": whole,
         "old/model.pkl": whole,
         "old/net.onnx": ECHO,
-        "data/rows.pkl": pickle.dumps(ROWS),
         "train.py": "from sklearn.preprocessing import StandardScaler\ndef run():\n    pass\n",
         ".ipynb_checkpoints/app.py": HANDLERS["app.py"],
     }
-    np.save(write(tmp_path, files) / "data/meaning.npy", ROWS)
+    np.save(write(tmp_path, files) / "old/meaning.npy", ROWS)
     accepted(node, "project", tmp_path)
+
+
+def test_training_data_stops_the_push_of_a_saved_model(node, tmp_path):
+    table = ROWS.to_csv(index=False)
+    files = {"model.pkl": pickle.dumps(make_pipeline(SCALER, MODEL)), "train.py": "", "sample.csv": table}
+    write(tmp_path, files | {"patients.csv": table, "data/X_train.pkl": pickle.dumps(ROWS)})
+    joblib.dump(ROWS.to_numpy(), tmp_path / "data/y.joblib", 3)
+    lines = refusal(node, "model", "push", "trained", tmp_path).partition("before its line. ")[2].split()
+    assert lines == ["/data/X_train.pkl", "/data/y.joblib", "/patients.csv"]
+    write(tmp_path, {".starlingignore": "\n".join(lines)})
+    node.run("model", "push", "trained", tmp_path)
+
+
+def test_a_table_that_the_module_of_a_pickle_may_read_is_uploaded(node, tmp_path):
+    code = "class Model:\n    def predict(self, rows):\n        return rows.cents * int(open('rate.csv').read())\n"
+    files = {"model.pkl": b"\x80\x02crates\nModel\n)\x81.", "rates.py": code, "rate.csv": "3"}
+    node.run("model", "push", "rated", write(tmp_path, files | {"sample.csv": ROWS.to_csv(index=False)}))
+    assert answer(node, "rated", {"cents": 7}) == [21]
 
 
 def test_model_py_next_to_an_onnx_file_is_the_model(node, tmp_path):

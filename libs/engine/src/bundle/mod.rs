@@ -30,6 +30,7 @@ mod safetensors;
 mod steps;
 mod text_files;
 pub mod unpack;
+mod unread_tables;
 mod unused_parts;
 mod zip_names;
 

@@ -1,7 +1,7 @@
 //! Packs files into a tar. The same contents make the same tar, because names are sorted, and times and
 //! owners are left out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 use tempfile::NamedTempFile;
 
+use super::options::read_option;
 use super::python_form::{
     COMPRESSED_PICKLE, has_compressed_pickle, is_compressed_pickle, is_compressed_without_ending,
     require_sample,
@@ -16,9 +17,10 @@ use super::python_form::{
 use super::text_files::has_text_config;
 use super::{
     BundleError, CODE, ENTRY_OPTION, ExcludedFolder, FolderKind, GOLDEN_FOLDER, GOLDEN_SAMPLES_MAX,
-    IGNORE_FILE, IgnoreRules, MODEL, ModelFiles, ModelKind, OPTIONS_FILE, PythonModelFormat, TextFiles,
-    golden_in, golden_samples, needs_entry, python_files, unused_parts,
+    IGNORE_FILE, IgnoreRules, MODEL, ModelFiles, ModelKind, OPTIONS_FILE, PythonModelFormat, STEPS_OPTION,
+    TextFiles, golden_in, golden_samples, needs_entry, python_files, unread_tables, unused_parts,
 };
+use crate::mlserver::SETTINGS_OPTION;
 use crate::named_columns::naming;
 use crate::outputs::output_map::OutputMap;
 use crate::{SAMPLE_TABLES, native, prediction_tables, text};
@@ -163,6 +165,20 @@ impl Contents {
             }
             _ => Ok(()),
         }
+    }
+
+    /// The tables of a folder whose saved model runs no code that could read them. `is_table` judges a name. Blocking.
+    pub fn unread_tables(&self, is_table: impl Fn(&str) -> bool) -> BTreeSet<&Path> {
+        let Some(folder) = &self.folder else { return BTreeSet::new() };
+        let Ok(options) = self.options() else { return BTreeSet::new() };
+
+        // The Python client lists the step in a folder whose files it has chosen.
+        let has_chosen_files = read_option(folder, STEPS_OPTION).is_some();
+        if !self.is_saved_by_python || has_chosen_files || options.contains_key(SETTINGS_OPTION) {
+            return BTreeSet::new();
+        }
+        let steps = options.get(STEPS_OPTION).map(Value::to_string).unwrap_or_default();
+        unread_tables::find(&self.members, &steps, is_table)
     }
 
     fn options(&self) -> Result<Map<String, Value>, BundleError> {

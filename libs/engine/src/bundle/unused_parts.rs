@@ -22,7 +22,7 @@ use crate::mlserver::{SETTINGS_FILE, SETTINGS_OPTION};
 /// A pickle that names no library in this many bytes is data.
 const PICKLE_HEAD_BYTES: u64 = 64 << 10;
 /// A pipeline's model may follow a large vocabulary, so this much is searched for it.
-const PICKLE_BYTES_MAX: u64 = 64 << 20;
+pub(super) const PICKLE_BYTES_MAX: u64 = 64 << 20;
 
 macro_rules! pattern {
     ($name:ident = $($part:literal)+) => {
@@ -172,7 +172,7 @@ fn part_in(name: &str, file: &Path) -> Option<Part> {
 }
 
 /// The first bytes of a plain, zlib or gzip pickle. `None` for other forms.
-fn pickle_head(file: &Path, start: &[u8], bytes_max: u64) -> Option<Vec<u8>> {
+pub(super) fn pickle_head(file: &Path, start: &[u8], bytes_max: u64) -> Option<Vec<u8>> {
     let file = File::open(file).ok()?;
     let reader: Box<dyn Read> = match start {
         [0x80, ..] => Box::new(file),

@@ -66,7 +66,9 @@ pub fn run(args: &CheckFilesArgs) -> Result<(), CliError> {
                 chosen.extend(file.is_chosen.then_some(name));
             }
         }
-        private_files::check(folder, &rules, &names, |name| chosen.contains(Path::new(name)))?;
+        private_files::check(folder, &rules, &names, &BTreeSet::new(), |name| {
+            chosen.contains(Path::new(name))
+        })?;
     }
     output::print_line(&serde_json::json!(left_out).to_string())
 }

@@ -1,4 +1,5 @@
-//! Refuses to upload files that look like secrets, and tables that Git ignores, until `.starlingignore` decides.
+//! Refuses to upload files that look like secrets, and tables that Git ignores or that the model cannot read,
+//! until `.starlingignore` decides.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -44,7 +45,8 @@ pub(super) fn check_contents(contents: &Contents) -> Result<(), CliError> {
     let samples = Vec::from_iter(samples.filter_map(|name| contents.file(&name)?.canonicalize().ok()));
     let names = contents.files().values().filter_map(|file| file.strip_prefix(folder).ok()?.to_str());
     let is_sample = |name: &str| folder.join(name).canonicalize().is_ok_and(|file| samples.contains(&file));
-    check(folder, &read_rules(folder)?, &names.collect(), is_sample)
+    let unread = contents.unread_tables(|name| table_extension(name).is_some());
+    check(folder, &read_rules(folder)?, &names.collect(), &unread, is_sample)
 }
 
 /// Checks a tar, which is uploaded as it is. The node reports one that cannot be read. Blocks on file I/O.
@@ -71,16 +73,19 @@ pub(super) fn read_rules(folder: &Path) -> Result<IgnoreRules, CliError> {
     IgnoreRules::new(folder).map_err(|error| CliError::Local(format!("{}: {error}", folder.display())))
 }
 
-/// `names` are all files to upload, relative to `folder`. Those that the user `has_chosen` pass. Blocks on file I/O.
+/// `names` are all files to upload, relative to `folder`. `unread` has the paths of the tables that the model
+/// cannot read. Files that the user `has_chosen` pass. Blocks on file I/O.
 pub(super) fn check(
     folder: &Path,
     rules: &IgnoreRules,
     names: &BTreeSet<&str>,
+    unread: &BTreeSet<&Path>,
     has_chosen: impl Fn(&str) -> bool,
 ) -> Result<(), CliError> {
     let mut git = GitIgnore::new(folder);
     let mut secrets = Vec::new();
     let mut tables = Vec::new();
+    let mut needless = Vec::new();
     for &name in names {
         let file = folder.join(name);
         let is_empty = file.metadata().is_ok_and(|metadata| metadata.len() == 0);
@@ -91,6 +96,8 @@ pub(super) fn check(
             secrets.push(name);
         } else if table_extension(name).is_some() && git.ignores(Path::new(name)) {
             tables.push(name);
+        } else if unread.contains(file.as_path()) {
+            needless.push(name);
         }
     }
 
@@ -102,6 +109,9 @@ pub(super) fn check(
         let plural = if tables.len() == 1 { "" } else { "s" };
         reasons.push(format!("Git ignores the table{plural} {}", list_first(&tables, NAMES_MAX)));
     }
+    if !needless.is_empty() {
+        reasons.push(format!("the model does not read the data in {}", list_first(&needless, NAMES_MAX)));
+    }
     if reasons.is_empty() {
         return Ok(());
     }
@@ -109,7 +119,8 @@ pub(super) fn check(
         "nothing was uploaded: {}.\nAdd these lines to {}. To upload a file, put ! before its line.\n{}",
         reasons.join(", and "),
         folder.join(IGNORE_FILE).display(),
-        Vec::from_iter(rules_for(&secrets.into_iter().chain(tables).collect(), names)).join("\n"),
+        Vec::from_iter(rules_for(&secrets.into_iter().chain(tables).chain(needless).collect(), names))
+            .join("\n"),
     )))
 }
 
