@@ -253,7 +253,9 @@ class StandingCopies(Cluster):
         self.nodes.remove(owner)
         custodian.start_again()
         # These queries may copy the rows from the custodian before it has erased them.
-        rows = lambda node: node.attempt("query", "SELECT kept.who AS who FROM m", "-o", "json", "--allow-missing").stdout
+        rows = lambda node: (
+            node.attempt("query", "SELECT kept.who AS who FROM m", "-o", "json", "--allow-missing").stdout
+        )
         for node in (third, custodian):
             eventually(
                 "only the other row is left", lambda node=node: kept in (text := rows(node)) and erased not in text

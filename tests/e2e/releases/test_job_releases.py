@@ -129,7 +129,11 @@ class JobReleases(unittest.TestCase):
         stored = [self.node.run("events"), self.status("refusing"), self.node.attempt("status").stdout]
         self.assertNotIn("secret", "".join(stored) + str(receiver.of("/hook")))
         self.assertIn("secret-", self.node.log())
-        for words in (["events"], ["get", "rollouts"], ["query", "SELECT event FROM events WHERE kind LIKE 'Rollout%'"]):
+        for words in (
+            ["events"],
+            ["get", "rollouts"],
+            ["query", "SELECT event FROM events WHERE kind LIKE 'Rollout%'"],
+        ):
             shown = self.node.run(*words, "-o", "json")
             self.assertEqual(("(hidden)" in shown, receiver.url in shown), (True, False), words)
 
