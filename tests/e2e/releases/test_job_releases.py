@@ -129,12 +129,15 @@ class JobReleases(unittest.TestCase):
         stored = [self.node.run("events"), self.status("refusing"), self.node.attempt("status").stdout]
         self.assertNotIn("secret", "".join(stored) + str(receiver.of("/hook")))
         self.assertIn("secret-", self.node.log())
+        viewer = self.node.run("token", "create", "reader", "--role", "viewer").strip()
         for words in (
             ["events"],
             ["get", "rollouts"],
-            ["query", "SELECT event FROM events WHERE kind LIKE 'Rollout%'"],
+            ["get", "templates"],
+            ["get", "template", "refusing"],
+            ["query", "SELECT event FROM events"],
         ):
-            shown = self.node.run(*words, "-o", "json")
+            shown = self.node.attempt(*words, "-o", "json", token=None if words[0] == "query" else viewer).stdout
             self.assertEqual(("(hidden)" in shown, receiver.url in shown), (True, False), words)
 
     @pytest.mark.long

@@ -26,9 +26,11 @@ pub fn with_stored_gates(plan: wire::RolloutSpec, stored: &[wire::RolloutGate]) 
     }
 }
 
+pub const HIDDEN_URL: &str = "(hidden)";
+
 /// The receivers of a rollout as others may see them. Anybody who knows a webhook's URL can post there.
 pub fn without_urls(receivers: &[String]) -> Vec<String> {
-    receivers.iter().map(|to| if to.starts_with(CONTACT) { to } else { "(hidden)" }.to_owned()).collect()
+    receivers.iter().map(|to| if to.starts_with(CONTACT) { to } else { HIDDEN_URL }.to_owned()).collect()
 }
 
 /// Converts a plan to a message. `name` returns the name of a version in messages.

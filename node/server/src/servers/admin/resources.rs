@@ -15,7 +15,6 @@ use starling_domain::{
 use starling_jobs::Job;
 use starling_monitoring::alerts::readings::EvaluationContext;
 use starling_monitoring::alerts::{self, Alert, CurrentValues, Silence};
-use starling_monitoring::inference_log::drift::drift_words::displayed_document;
 use starling_monitoring::inference_log::{Capture, ensure_key, retention};
 use starling_monitoring::quality::Quality;
 use starling_proto::admin::resources_server::Resources;
@@ -30,6 +29,7 @@ use starling_resources::{Document, Kind};
 use tokio::sync::mpsc::Sender;
 use tonic::{Result, Status};
 
+use super::events::displayed::{displayed_document, template_without_urls};
 use super::events::pages::{EventFilter, lost_text, lost_time_us, page, page_back};
 use super::monitoring::overview;
 use super::{
@@ -82,7 +82,7 @@ impl AdminService {
     }
 
     async fn get_resource(&self, caller: Caller, request: GetResourceRequest) -> Result<Resource> {
-        let Caller { timeout, models, .. } = caller;
+        let Caller { timeout, models, role, .. } = caller;
         let node = self.node.clone();
         let GetResourceRequest { kind, name, stale } = request;
         self.on_control(timeout, async move {
@@ -104,7 +104,7 @@ impl AdminService {
             };
             Ok(Resource {
                 details: details.into_iter().filter_map(visible).collect(),
-                ..visible_resource(resource, &view)
+                ..for_role(visible_resource(resource, &view), role)
             })
         })
         .await
@@ -115,12 +115,13 @@ impl AdminService {
         caller: Caller,
         request: ListResourcesRequest,
     ) -> Result<ListResourcesResponse> {
-        let Caller { timeout, models, .. } = caller;
+        let Caller { timeout, models, role, .. } = caller;
         let node = self.node.clone();
         self.on_control(timeout, async move {
             let kind = kind(&request.kind)?;
             let applied = lists::state(node.running()?, request.stale, timeout).await?;
             let (resources, next) = one_page(&applied.state, &kind, &request, &models);
+            let resources = resources.into_iter().map(|resource| for_role(resource, role)).collect();
             Ok(ListResourcesResponse { resources, next, applied_index: applied.index.get() })
         })
         .await
@@ -527,6 +528,16 @@ fn visible_resource(declared: &Declared, view: &ResourceView<'_>) -> Resource {
         summary: if view.access >= Access::Document { summary_of(declared) } else { String::new() },
         details: Vec::new(),
     }
+}
+
+/// A deployer needs a template's webhooks, because `starling release` makes the plan.
+fn for_role(mut resource: Resource, role: Role) -> Resource {
+    if role < Role::Deployer
+        && let Some(document) = template_without_urls(&resource.kind, &resource.document)
+    {
+        resource.document = document;
+    }
+    resource
 }
 
 /// Returns a resource's details, except its controller's internal ones, whose names start with a dot.
