@@ -73,6 +73,7 @@ pub fn decide(
     }
 
     if existing.is_none()
+        && wanted.is_dated
         && let Some(reason) = backfill_refusal(resource, job, &runs, &wanted)
     {
         return Err(StartError::Conflict(format!("{key} {reason}")));
@@ -200,7 +201,8 @@ fn backfill_refusal(
     runs: &[StoredRun],
     wanted: &Run,
 ) -> Option<&'static str> {
-    let later = runs.iter().map(|stored| &stored.run).rfind(|run| {
+    // A run for a time in the future, such as a mistyped year, blocks nothing.
+    let later = runs.iter().map(|stored| &stored.run).filter(|run| run.at <= wanted.asked).rfind(|run| {
         run.state == RunStage::Done && run.revision == resource.revision.get() && run.at > wanted.at
     })?;
     let differs = |text: &String| job.fill(text, later) != job.fill(text, wanted);

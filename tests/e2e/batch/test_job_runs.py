@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import sys
 import tempfile
 import unittest
@@ -168,6 +169,8 @@ class JobRuns(JobTest):
         self.assertNotIn("2026-12-28", self.node.attempt("status").stdout)
 
     def test_a_job_that_has_the_date_on_one_side_only_does_not_go_back_in_time(self):
+        self.write("2086-01-01")
+        self.addCleanup(shutil.rmtree, self.lake / "in/2086-01-01")
         fixed = {"from": f"{self.lake}/in/2026-12-27/"}
         for job, spec, refusal in [
             ("latest", {"to": f"{self.lake}/latest/"}, "would replace the output of a later date"),
@@ -175,7 +178,7 @@ class JobRuns(JobTest):
         ]:
             with self.subTest(job):
                 self.declare(job, write="replace", **spec)
-                for day in ("2026-12-26", "2026-12-27", "2026-12-27"):
+                for day in ("2086-01-01", "2026-12-26", "2026-12-27", "2026-12-27"):
                     self.node.run("job", "run", job, "--for", day, "--wait")
                 status, answer = self.start(job, **{"for": "2026-12-26"})
                 self.assertEqual((status, refusal in answer["error"]), (409, True), answer)
