@@ -19,7 +19,11 @@ pub(super) async fn input_is_table() -> bool {
     let peek = || {
         let mut input = std::io::stdin().lock();
         let Ok(head) = input.fill_buf() else { return false };
-        !is_json(head, Path::new("-"))
+        // A producer's banner may arrive before its first object.
+        let is_banner = head.is_ascii()
+            && !head.iter().any(|byte| b",;\t|".contains(byte))
+            && head.trim_ascii().lines().count() == 1;
+        !is_banner && !is_json(head, Path::new("-"))
     };
     tokio::task::spawn_blocking(peek).await.unwrap_or(false)
 }
