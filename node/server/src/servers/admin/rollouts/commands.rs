@@ -3,7 +3,9 @@
 
 use std::sync::Arc;
 
-use starling_api::rollout_wire::{arms_from_wire, gate_to_wire, spec_from_wire, with_stored_gates};
+use starling_api::rollout_wire::{
+    HIDDEN_URL, arms_from_wire, gate_to_wire, spec_from_wire, with_stored_gates,
+};
 use starling_connectors::contacts::Contact;
 use starling_connectors::contacts::outbox::CONTACT;
 use starling_control::teams::Team;
@@ -86,6 +88,7 @@ pub(super) fn resolve_plan(
 ) -> Result<(RolloutName, RolloutSpec<VersionRef>), Status> {
     let name: RolloutName = name.parse().map_err(invalid)?;
     let mut spec = spec.cloned().ok_or_else(|| Status::invalid_argument("a rollout needs a plan"))?;
+    restore_urls(&mut spec.webhooks, state, &name)?;
     if let Some(known) = known_run(state, &name, again) {
         spec = with_stored_gates(spec, &Vec::from_iter(known.spec.gates.iter().map(gate_to_wire)));
     }
@@ -98,6 +101,20 @@ pub(super) fn resolve_plan(
         plan_checks::check_new(state, &name, &spec)?;
     }
     Ok((name, spec))
+}
+
+/// A plan that was read from a rollout, in order to start it again, has its URLs hidden.
+fn restore_urls(receivers: &mut [String], state: &State, name: &RolloutName) -> Result<(), Status> {
+    let stored = state.rollouts.get(name.as_str()).map_or(&[][..], |rollout| &rollout.spec.webhooks);
+    for (index, to) in receivers.iter_mut().enumerate().filter(|(_, to)| *to == HIDDEN_URL) {
+        let unknown = || {
+            Status::invalid_argument(format!(
+                "rollout '{name}': spec.notify[{index}] needs the webhook's URL"
+            ))
+        };
+        to.clone_from(stored.get(index).ok_or_else(unknown)?);
+    }
+    Ok(())
 }
 
 /// Returns the existing rollout that the request refers to, or `None` if the request starts a new run.
