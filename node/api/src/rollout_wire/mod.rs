@@ -33,6 +33,14 @@ pub fn without_urls(receivers: &[String]) -> Vec<String> {
     receivers.iter().map(|to| if to.starts_with(CONTACT) { to } else { HIDDEN_URL }.to_owned()).collect()
 }
 
+/// Whether `plan` describes the run that a node shows as `stored`.
+pub fn is_plan_of(plan: wire::RolloutSpec, stored: &wire::RolloutSpec) -> bool {
+    // A node hides the URLs, unless it runs the previous release.
+    let comparable =
+        |spec: wire::RolloutSpec| wire::RolloutSpec { webhooks: without_urls(&spec.webhooks), ..spec };
+    comparable(with_stored_gates(plan, &stored.gates)) == comparable(stored.clone())
+}
+
 /// Converts a plan to a message. `name` returns the name of a version in messages.
 pub fn spec_to_wire<V>(spec: &RolloutSpec<V>, name: impl Fn(&V) -> String) -> wire::RolloutSpec {
     wire::RolloutSpec {

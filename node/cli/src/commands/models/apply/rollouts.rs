@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use starling_api::client::connection::{Channel, admin, new_request_id, rollouts};
-use starling_api::rollout_wire::{spec_to_wire, with_stored_gates, without_urls};
+use starling_api::rollout_wire::{is_plan_of, spec_to_wire};
 use starling_proto::admin::rollouts_client::RolloutsClient;
 use starling_proto::admin::{
     DryRunRolloutRequest, GetRolloutRequest, ListRequest, Rollout, RolloutEnding, RolloutSpec,
@@ -97,9 +97,7 @@ pub async fn superseding(
 fn has_plan(existing: &Rollout, plan: RolloutSpec) -> bool {
     let Some(spec) = &existing.spec else { return false };
     let from = if plan.from.is_empty() { spec.from.clone() } else { plan.from.clone() };
-    // A node hides the URLs, unless it runs the previous release.
-    let comparable = |spec: RolloutSpec| RolloutSpec { webhooks: without_urls(&spec.webhooks), ..spec };
-    comparable(spec.clone()) == comparable(with_stored_gates(RolloutSpec { from, ..plan }, &spec.gates))
+    is_plan_of(RolloutSpec { from, ..plan }, spec)
 }
 
 /// Starts each rollout as soon as its versions are ready.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use clap::Args;
 use starling_api::client::connection::{admin, new_request_id, rollouts};
 use starling_api::rollout_text::{candidate_of, outcome_name};
-use starling_api::rollout_wire::with_stored_gates;
+use starling_api::rollout_wire::is_plan_of;
 use starling_api::standing;
 use starling_api::version_settings::VersionSpec;
 use starling_domain::models::TrafficLoss;
@@ -354,7 +354,7 @@ async fn begin(server: &str, args: &ReleaseArgs) -> Result<Started, CliError> {
 
 /// A completed shadow rollout does not make its version live, so it must be recognized or it would run again.
 fn has_completed(rollout: &Rollout, plan: &ReleasePlan) -> bool {
-    let is_planned = |spec: &RolloutSpec| *spec == with_stored_gates(plan.to_wire(), &spec.gates);
+    let is_planned = |spec: &RolloutSpec| is_plan_of(plan.to_wire(), spec);
     rollout.ending() == RolloutEnding::Completed && rollout.spec.as_ref().is_some_and(is_planned)
 }
 
