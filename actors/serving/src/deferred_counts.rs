@@ -107,6 +107,18 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
         None
     }
 
+    /// Lets a late item share the fate of its group. Returns it if the group is not held, and was not evicted either.
+    /// The size limit does not apply, because few such items follow each one that [`Self::hold`] has accepted.
+    pub(crate) fn follow(&self, group: &str, item: T, size: u64) -> Option<T> {
+        let mut groups = self.0.lock();
+        let Some(known) = groups.held.get_mut(group) else {
+            return groups.check(group).is_ok().then_some(item);
+        };
+        known.size += size;
+        known.all.push(item);
+        None
+    }
+
     /// Fails if the group was evicted.
     pub(crate) fn check(&self, group: &str) -> Result<(), GroupDropped> {
         self.0.lock().check(group)
@@ -123,6 +135,17 @@ impl<T, const SIZE_MAX: u64> DeferredCounts<T, SIZE_MAX> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_late_item_waits_with_its_group_and_is_dropped_with_it() {
+        let held = DeferredCounts::<&str, 10>::default();
+        let started = Instant::now();
+        held.hold("failed", "a", 1, started);
+        held.hold("kept", "b", 1, started + FORGOTTEN_AFTER);
+        assert_eq!([held.follow("failed", "late a", 1), held.follow("kept", "late b", 1)], [None, None]);
+        assert_eq!(held.take("kept"), Ok(vec!["b", "late b"]));
+        assert_eq!(held.follow("kept", "later b", 1), Some("later b"));
+    }
 
     #[test]
     fn failed_groups_are_evicted_and_groups_that_may_be_kept_are_not() {

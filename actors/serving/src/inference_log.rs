@@ -306,6 +306,20 @@ impl InferenceLogger {
         })?
     }
 
+    /// A shadow's row waits for the stream's transaction, as the live prediction does. Without that prediction, `forget`
+    /// could not find it.
+    pub(crate) fn record_shadow(&self, shadow: CapturedShadow, transaction: Option<&str>) {
+        let entry = CaptureEntry::Shadow(Box::new(shadow));
+        let bytes = entry.bytes();
+        let undeferred = match transaction {
+            Some(group) => self.held.follow(group, entry, bytes),
+            None => Some(entry),
+        };
+        if let Some(entry) = undeferred {
+            self.record(entry);
+        }
+    }
+
     pub fn record(&self, entry: CaptureEntry) {
         if let Some(sink) = self.sink.get() {
             sink.take(entry);

@@ -28,7 +28,7 @@ use super::pending::PendingCopy;
 use super::queue::{Inbox, QueuedCopy, ShadowQueues};
 use crate::context::RunContext;
 use crate::fault::Fault;
-use crate::inference_log::{CaptureEntry, CapturedShadow, InferenceLogger};
+use crate::inference_log::{CapturedShadow, InferenceLogger};
 use crate::mlserver;
 use crate::peers::forward::{Forwarded, Forwarder};
 use crate::routing::routing_feed::RoutingFeed;
@@ -277,7 +277,7 @@ impl Copier {
                 };
                 verdicts.iter().filter_map(describe_output).collect::<Vec<_>>().join("; ")
             };
-            self.inference_logger.record(CaptureEntry::Shadow(Box::new(CapturedShadow {
+            let captured = CapturedShadow {
                 rules,
                 decision: original.decision,
                 shadow: Arc::clone(&copy.shadow.version),
@@ -288,7 +288,8 @@ impl Copier {
                     describe_differences(ToString::to_string),
                 ),
                 latency,
-            })));
+            };
+            self.inference_logger.record_shadow(captured, original.transaction.as_deref());
         }
         if verdicts.iter().all(|verdict| verdict.difference.is_none()) {
             return;

@@ -180,6 +180,7 @@ impl Shadowing {
             shadows,
             request: request.clone(),
             principal: context.principal.clone(),
+            transaction: context.transaction.clone(),
             facts: facts.clone(),
         }))
     }

@@ -22,6 +22,8 @@ pub(super) struct ShadowedRequest {
     pub(super) live_response: ModelInferResponse,
     pub(super) decision: Decision,
     pub(super) principal: Principal,
+    /// See [`crate::context::RequestContext::transaction`].
+    pub(super) transaction: Option<Arc<str>>,
     pub(super) facts: RunFacts,
     /// The version that answered.
     pub(super) version: Arc<RoutedVersion>,
@@ -59,6 +61,8 @@ pub(crate) struct PendingCopies {
     pub(super) shadows: Vec<Arc<RoutedShadow>>,
     pub(super) request: ModelInferRequest,
     pub(super) principal: Principal,
+    /// See [`crate::context::RequestContext::transaction`].
+    pub(super) transaction: Option<Arc<str>>,
     pub(super) facts: RunFacts,
 }
 
@@ -89,7 +93,7 @@ impl PendingCopies {
         decision: Decision,
         latency: Duration,
     ) -> Copies {
-        let Self { sink, mut shadows, request, principal, facts } = *self;
+        let Self { sink, mut shadows, request, principal, transaction, facts } = *self;
         shadows.retain(|shadow| shadow.version.id != version.id);
         let answer_bytes: usize = live_response.raw_output_contents.iter().map(bytes::Bytes::len).sum();
         let body_bytes = facts.body.as_ref().map_or(0, |body| body.bytes.len());
@@ -100,6 +104,7 @@ impl PendingCopies {
             live_response: live_response.clone(),
             decision,
             principal,
+            transaction,
             facts,
             version: Arc::clone(version),
             latency,
