@@ -187,7 +187,7 @@ class DriftReferenceTest(unittest.TestCase):
         random = np.random.default_rng(5)
         train = pd.DataFrame({"id": range(110_000), "a": np.sort(random.normal(size=110_000)), "b": 1.0})
         send("matrix", pd.DataFrame({"f0": random.normal(size=500), "f1": 2.0}))
-        self.assertIn("--map a,b=x", attempt("drift", "matrix", "--reference", table(train)).stderr)
+        self.assertIn("--map COLUMN,COLUMN,…=x", attempt("drift", "matrix", "--reference", table(train)).stderr)
         found = drift("matrix", "--reference", folder / "train.parquet", "--map", "a,b=x")
         verdicts = [(column["column"], column["source"], column["drifted"]) for column in found["columns"]]
         self.assertEqual(verdicts, [("x[2]", "b", True), ("x[1]", "a", False)])

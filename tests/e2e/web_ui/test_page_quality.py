@@ -108,7 +108,7 @@ class ReportPagesTest(unittest.TestCase):
         capture = {"apiVersion": "starling/v1", "kind": "Capture", "metadata": {"name": "words"}, "spec": {}}
         Path(churn.folder, "capture.json").write_text(json.dumps(capture))
         node.run("apply", "-f", churn.folder / "capture.json")
-        churn.train[["country"]].to_parquet(churn.folder / "words.parquet")
+        churn.train[["country"]].set_axis([MARKUP], axis=1).to_parquet(churn.folder / "words.parquet")
         node.run("drift", "words", "--reference", churn.folder / "words.parquet")
         tensor = {"name": MARKUP, "datatype": "BYTES", "shape": [60, 1], "data": [MARKUP] * 60}
         self.assertEqual(node.infer("words", {"inputs": [tensor]})[0], 200)
