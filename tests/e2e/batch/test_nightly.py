@@ -82,12 +82,13 @@ def delta(name):
 
 
 class EmptyDays(unittest.TestCase):
-    FULL, EMPTY, MIXED = "2026-12-01", "2026-12-02", "2026-12-03"
+    FIRST, FULL, EMPTY, MIXED = "2026-11-30", "2026-12-01", "2026-12-02", "2026-12-03"
 
     @classmethod
     def setUpClass(cls):
         rows, no_rows = "id,amount\na,0.5\nb,0.25\n", "id,amount\n"
-        for day, files in {cls.FULL: [rows], cls.EMPTY: [no_rows], cls.MIXED: [no_rows, rows, no_rows]}.items():
+        days = {cls.FIRST: [no_rows], cls.FULL: [rows], cls.EMPTY: [no_rows], cls.MIXED: [no_rows, rows, no_rows]}
+        for day, files in days.items():
             for index, text in enumerate(files):
                 write(f"days/{day}/{index}.csv", text)
 
@@ -104,7 +105,7 @@ class EmptyDays(unittest.TestCase):
         spec = {"model": model, "from": f"{lake}/days/{{date}}/", "keep": ["id"], "write": "replace"}
         node.apply("Job", job, spec | to | ({} if destination == "partition" else {"allowEmpty": True}))
         total = 0
-        for day, rows in [(self.EMPTY, 0), (self.FULL, 2), (self.EMPTY, 0), (self.MIXED, 2)]:
+        for day, rows in [(self.FIRST, 0), (self.FULL, 2), (self.EMPTY, 0), (self.MIXED, 2)]:
             run(job, day)
             total = total + rows if destination == "partition" else rows
             if destination == "postgres":
