@@ -45,7 +45,7 @@ def create_token(node, name, role="predictor", models="fraud"):
 
 class BadDataTest(unittest.TestCase):
     def start(self, *flags, speedup=1):
-        with mock.patch.dict(os.environ, STARLING_TEST_SPEEDUP=str(speedup)):
+        with mock.patch.dict(os.environ, STARLING_TEST_SPEEDUP=str(speedup), STARLING_PYTHON_ENV="PYTHONPATH"):
             node = Node(*flags)
         self.addCleanup(node.stop)
         return node
