@@ -481,7 +481,7 @@ class Cluster(unittest.TestCase):
             for words in (["query"], ["run", "digits", "--to", "-", "--query"]):
                 done = first.attempt(*words, "SELECT inputs.* FROM digits")
                 self.assertEqual((done.returncode, done.stdout, "--allow-missing" in done.stderr), (3, "", True), done.stderr)
-            statuses = [first.post("/v1/query", {"sql": "FROM digits", "allow_missing": it})[0] for it in (False, True)]
+            statuses = [first.post("/v1/query", {"sql": "SELECT 1 FROM digits", "allow_missing": it})[0] for it in (False, True)]
             self.assertEqual(statuses, [503, 200])
             first.run("query", "SELECT count(*) FROM events")
             refused = forget()
