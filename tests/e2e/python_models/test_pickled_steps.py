@@ -64,8 +64,8 @@ class Steps(NativeTest):
         self.assertIn(proven, self.node.run("release", "proven", scaler, model, *flags))
         self.assertIn(proven, self.node.run("model", "compile", scaler, model, *flags, "-o", folder / "m.starling"))
         self.assertIn("give this model golden samples", self.refusal(folder / "m.starling", *flags[2:]))
-        retrained = self.files(model=linear_model.LogisticRegression(C=1e-3).fit(ROWS, NAMES))[1]
-        self.assertNotIn("training predictions", self.node.run("release", "proven", retrained, "--dry-run"))
+        retrained = self.files(model=linear_model.LogisticRegression(C=1e-3).fit(ROWS.values, NAMES))[1]
+        self.assertNotIn("training predictions", self.node.run("release", "proven", scaler, retrained, "--dry-run"))
 
     @pytest.mark.long
     def test_a_folder_needs_its_order(self):
