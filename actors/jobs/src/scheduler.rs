@@ -186,9 +186,11 @@ fn assign_free_nodes(
     }
 }
 
-/// The log entry that ended the job's newest finished run.
-fn last_end(job: &ParsedJob) -> Option<LogIndex> {
-    job.runs.iter().filter(|stored| stored.run.state.is_over()).map(|stored| stored.index).max()
+/// The log entry that ended the job's newest finished run, or else created the job. If new jobs always came first, a
+/// series of them would starve the others.
+fn last_end(job: &ParsedJob) -> LogIndex {
+    let ends = job.runs.iter().filter(|stored| stored.run.state.is_over()).map(|stored| stored.index);
+    ends.max().unwrap_or(job.resource.uid)
 }
 
 /// Returns a reason if no node may use all addresses of the job.

@@ -515,8 +515,11 @@ fn runs_of_one_job_go_one_after_the_other_and_a_deleted_job_ends_its_own() {
 
 #[test]
 fn a_free_node_goes_to_the_job_whose_last_run_ended_longest_ago() {
-    let mut logs = [Log::new(SPEC, &[1]), Log::new(SPEC, &[])];
+    let mut logs = [Log::new(SPEC, &[1]), Log::new(SPEC, &[]), Log::new(SPEC, &[])];
     Arc::make_mut(&mut logs[1].job).key.name = "other".parse().unwrap();
+    // This job was created later, and has had no run.
+    Arc::make_mut(&mut logs[2].job).uid = LogIndex::new(250);
+    logs[2].start("b");
     for (log, ended_at) in logs.iter_mut().zip([300, 200]) {
         log.index = ended_at;
         let done = Run { state: RunStage::Done, ..Run::default() };
