@@ -145,6 +145,8 @@ pub(super) fn render_state(node: &NodeRow) -> Html {
 }
 
 fn used(share: f64) -> Html {
+    // The last digits of a busy node, as in 99.9988%, are noise, and make the table wider than a phone.
+    let share = if share >= 0.995 { 1.0 } else { share };
     html! { (bar(share)) (percent(share)) }
 }
 
@@ -277,5 +279,6 @@ mod tests {
         let page = show(&[node.into()], &PageContext::for_test("/ui/nodes", Role::Viewer)).into_string();
         assert!(page.contains("</svg>41%</td>") && page.contains(">4.1%</td>"), "{page}");
         assert!(!page.contains("Memory") && !page.contains("Requests/s"), "nobody says how many: {page}");
+        assert!(used(0.999_988).into_string().ends_with("</svg>100%"));
     }
 }
