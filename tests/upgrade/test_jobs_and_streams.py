@@ -85,7 +85,8 @@ class RollingUpgrade(unittest.TestCase):
         node.end()
         node._command[0] = BINARY
         node.start_again()
-        self.assertEqual(self.details("batch", "run ")[-1]["state"], "scoring")
+        run = self.details("batch", "run ")[-1]
+        self.assertEqual(run["state"], "scoring", run)
         self.hold.unlink()
         eventually("the run ends", lambda: "ended" in self.details("batch", "run ")[-1], 240)
 

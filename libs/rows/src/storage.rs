@@ -248,7 +248,9 @@ impl FileHandle {
     pub(crate) async fn tag(&self) -> Result<String, RowsError> {
         let (bucket, path) = self.in_store()?;
         let found = bucket.store.head(&path).await.map_err(|error| RowsError::storage(&path, error))?;
-        Ok(found.e_tag.unwrap_or_else(|| format!("{}-{}", found.last_modified, found.size)))
+        let tag = found.e_tag.unwrap_or_else(|| format!("{}-{}", found.last_modified, found.size));
+        // Plans store the tag, and nodes of all releases compare it. They have that of a local file without quotes.
+        Ok(if self.is_remote() { tag } else { tag.trim_matches('"').to_owned() })
     }
 }
 
