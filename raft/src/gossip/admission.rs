@@ -223,11 +223,13 @@ pub(super) mod tests {
     #[test]
     fn a_full_digest_admits_nobody_until_the_dead_have_left_it() {
         let mut admission = Admission::default();
-        let now = Instant::now();
+        let mut now = Instant::now();
         let own = syn("c", [(id(1, 1), 1)]);
         admission.sent(&own, now);
         let mut admitted = Vec::new();
         for (first, heartbeat) in (1..8).flat_map(|thousand| [(thousand * 1_000, 1), (thousand * 1_000, 2)]) {
+            // The oldest candidates are dropped, so each packet needs a time of its own.
+            now += Duration::from_millis(1);
             let packet = syn("c", (first..first + 1_000).map(|node| (id(node, 1), heartbeat)));
             admitted.extend(listed(&admission.filter(address(2), &packet, now).unwrap()));
             // The admitted ones keep their space, although this digest lacks them.
@@ -235,6 +237,7 @@ pub(super) mod tests {
         }
         assert!((55_000..DIGEST_BYTES_MAX).contains(&syn("c", admitted).len()));
         assert_eq!(admission.left_out(), CANDIDATES_MAX);
+        assert!((4_000..8_000).all(|node| admission.candidates.contains_key(&id(node, 1))));
 
         let late = syn("c", [(id(1, 1), 1), (id(9_000, 1), 1)]);
         assert_eq!(admission.filter(address(9_000), &late, now).unwrap(), own);
