@@ -1,26 +1,33 @@
 //! Samples the predictions of a rollout's versions for the gate `similarOutputs`. Each routing key gives one sample in
 //! each stage, or a few frequent users would decide the comparison.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use starling_domain::Version;
 use starling_domain::bucket::Bucket;
-use starling_engine::message_tensors::outputs;
+use starling_engine::message_tensors::{MessageTensor, outputs};
 use starling_engine::outputs::output_classes::for_columns;
 use starling_engine::outputs::score::{Purpose, choose_score};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::peer::node_report::Histogram as Wire;
-use starling_statistics::verdict::outputs::{Histogram, bucket};
+use starling_statistics::verdict::outputs::{Histogram, bucket, pair};
 use starling_tensors::elements::{Elements, float};
 
-use crate::predicted_class::{self, row_width};
+use crate::predicted_class::{self, HIGH_SCORE, LOW_SCORE, floats, row_width};
+use crate::request::paired_run::PairBudget;
 
 const OUTPUTS_MAX: usize = 4;
 /// The set of sampled keys has 64 bits in each word.
 const WORDS: usize = 1_024;
+/// Both versions are compared on this many rows of one request.
+const PAIRED_ROWS_MAX: usize = 64;
+/// The position of the pairs in [`OutputSamples`].
+const PAIRS: usize = 1 + OUTPUTS_MAX;
 
-/// The counts of the predicted classes, and then those of each of the [`sampled_outputs`].
+/// The counts of the predicted classes, and then those of each of the [`sampled_outputs`]. A candidate also
+/// has [`Self::pairs`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OutputSamples(pub Vec<Histogram>);
 
@@ -30,6 +37,7 @@ pub struct OutputSampler {
     candidate: Arc<Version>,
     outputs: Vec<String>,
     sampled_keys: Arc<[AtomicU64]>,
+    pub(crate) pair_budget: Arc<PairBudget>,
 }
 
 /// The float outputs whose values are compared, the score first.
@@ -54,6 +62,7 @@ impl OutputSampler {
             candidate: Arc::clone(candidate),
             outputs: sampled_outputs(stable),
             sampled_keys: previous.map_or_else(empty, |previous| Arc::clone(&previous.sampled_keys)),
+            pair_budget: previous.map(|previous| Arc::clone(&previous.pair_budget)).unwrap_or_default(),
         }
     }
 
@@ -78,13 +87,8 @@ impl OutputSampler {
             return None;
         }
 
-        // Both versions are read by the outputs of the stable one.
-        let mut tensors = outputs(response);
-        tensors.retain(|name, _| self.stable.signature.outputs.iter().any(|output| output.name == *name));
-        let class = predicted_class::find(&tensors, classes_of(&self.stable)).and_then(|(source, name)| {
-            let names = self.class_names(version, name);
-            source.read(&tensors[name], names, 1).pop()?
-        });
+        let tensors = self.shared_outputs(response);
+        let class = self.classes(version, &tensors, 1).and_then(|mut classes| classes.pop()?);
         let numbers = self.outputs.iter().map(|name| {
             let tensor = tensors.get(name.as_str())?;
             // The last column of the stable version, which the candidate may have elsewhere.
@@ -99,6 +103,47 @@ impl OutputSampler {
         Some(OutputSamples([class].into_iter().chain(numbers).map(once).collect()))
     }
 
+    /// Counts the classes that the stable version and the candidate predict for the same rows. A model without classes
+    /// has two: the sides of 0.5 for a score from 0 to 1, and the signs for any other.
+    pub(crate) fn pair(&self, responses: [&ModelInferResponse; 2]) -> OutputSamples {
+        let [stable, candidate] = responses.map(|response| self.shared_outputs(response));
+        let classes = self.classes(&self.stable, &stable, PAIRED_ROWS_MAX);
+        let mut pairs = Histogram::default();
+        if let Some((before, now)) = classes.zip(self.classes(&self.candidate, &candidate, PAIRED_ROWS_MAX)) {
+            let rows = before.into_iter().zip(now).filter_map(|(before, now)| before.zip(now));
+            rows.for_each(|(before, now)| pairs.add(pair(before, now), 1));
+        } else if let Some(name) = self.outputs.first() {
+            let [before, now] = [stable, candidate].map(|tensors| {
+                tensors.get(name.as_str()).filter(|it| row_width(it) == 1).map(floats).unwrap_or_default()
+            });
+            let rows = before.into_iter().zip(now).take(PAIRED_ROWS_MAX).map(<[f64; 2]>::from);
+            for scores in rows.filter(|scores| scores.iter().all(|score| score.is_finite())) {
+                let middle = if scores.iter().all(|score| (0.0..=1.0).contains(score)) { 0.5 } else { 0.0 };
+                let [before, now] = scores.map(|score| if score < middle { LOW_SCORE } else { HIGH_SCORE });
+                pairs.add(pair(before, now), 1);
+            }
+        }
+        OutputSamples(std::iter::repeat_n(Histogram::default(), PAIRS).chain([pairs]).collect())
+    }
+
+    /// Both versions are read by the outputs of the stable one.
+    fn shared_outputs<'a>(&self, response: &'a ModelInferResponse) -> BTreeMap<&'a str, MessageTensor<'a>> {
+        let mut tensors = outputs(response);
+        tensors.retain(|name, _| self.stable.signature.outputs.iter().any(|output| output.name == *name));
+        tensors
+    }
+
+    /// The classes of the first `rows`; `None` if no output shows a class.
+    fn classes(
+        &self,
+        version: &Version,
+        tensors: &BTreeMap<&str, MessageTensor<'_>>,
+        rows: usize,
+    ) -> Option<Vec<Option<i32>>> {
+        let (source, name) = predicted_class::find(tensors, classes_of(&self.stable))?;
+        Some(source.read(&tensors[name], self.class_names(version, name), rows))
+    }
+
     /// The classes of an output's columns. Names and positions cannot be compared, so both versions must have names.
     fn class_names<'a>(&self, version: &'a Version, output: &str) -> &'a [String] {
         let is_named = |version: &Arc<Version>| !for_columns(classes_of(version), output).is_empty();
@@ -111,6 +156,11 @@ impl OutputSampler {
 }
 
 impl OutputSamples {
+    /// The counts of the classes that both versions have predicted for the same rows.
+    pub fn pairs(&self) -> Option<&Histogram> {
+        self.0.get(PAIRS)
+    }
+
     pub fn merge(&mut self, other: &Self) {
         self.0.resize_with(self.0.len().max(other.0.len()), Histogram::default);
         self.0.iter_mut().zip(&other.0).for_each(|(own, other)| own.merge(other));

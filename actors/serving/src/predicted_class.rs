@@ -14,6 +14,9 @@ use starling_tensors::elements::{Elements, float, number};
 
 const NUMBERED: u32 = 64;
 const IDS: u32 = 1_024;
+/// The ids of the two sides of a score that has no classes.
+pub(crate) const LOW_SCORE: i32 = IDS as i32;
+pub(crate) const HIGH_SCORE: i32 = LOW_SCORE + 1;
 /// Allowed error in the sum of a distribution. Half-precision numbers are this inexact.
 const SUM_TOLERANCE: f64 = 0.01;
 
@@ -114,8 +117,11 @@ fn id(class: &str) -> i32 {
 
 /// Such as `class 1`. A stored text may have this, so a name is given only if the version declares it.
 pub fn describe(class: i32, declared: &[OutputClasses]) -> String {
-    if class < NUMBERED as i32 {
-        return format!("class {class}");
+    match class {
+        LOW_SCORE => return "a low score".to_owned(),
+        HIGH_SCORE => return "a high score".to_owned(),
+        _ if class < NUMBERED as i32 => return format!("class {class}"),
+        _ => {}
     }
     let name = declared.iter().flat_map(|output| &output.classes).find(|name| id(name) == class);
     name.map_or_else(|| "one class".to_owned(), |name| format!("class '{}'", name.escape_debug()))

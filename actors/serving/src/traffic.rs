@@ -426,6 +426,14 @@ impl TrafficRecorder {
         cell.lacking += u64::from(lookups == LookupOutcome::Lacking);
     }
 
+    /// Adds samples for a request that is counted by itself.
+    pub(crate) fn record_samples(&self, key: CellKey, samples: &OutputSamples) {
+        let mut fresh = self.fresh.local();
+        if fresh.len() < CELLS_MAX || fresh.contains_key(&key) {
+            fresh.entry(key).or_default().outputs.merge(samples);
+        }
+    }
+
     /// All counts since the start.
     pub fn read(&self) -> Ledger {
         self.read_by_stage(&StageStarts::new())

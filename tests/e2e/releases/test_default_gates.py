@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+import sys
 import tempfile
 import unittest
 from pathlib import Path
@@ -19,6 +20,15 @@ from node import Node, eventually
 CANARY = {"canary": {"steps": [{"weight": "50%", "pause": "1s"}, {"weight": "100%"}]}}
 # The first step lasts until a gate or a user ends it.
 OPEN_CANARY = {"canary": {"steps": [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]}}
+
+WRITES_CALLS = """
+sample = {{"a": [0]}}
+
+def predict(inputs):
+    with open({calls!r}, "a") as calls:
+        print(*inputs["a"], file=calls)
+    return {{"score": inputs["a"] * 0.0}}
+"""
 
 
 def setUpModule():
@@ -78,6 +88,35 @@ class DefaultGates(unittest.TestCase):
         stored = node.run("rollout", "history", "cents") + node.run("events")
         self.assertIn("outputs differ", stored)
         self.assertNotRegex(text + stored, r"\b(7,?391|8,?642|739,?100|864,?200)\b")
+
+    def test_swapped_classes_of_equal_frequency_hold_it(self):
+        def labels(ids):
+            constants = f"int64[2] ids = {{{ids}}}"
+            return graph(folder, "label = Gather(ids, plan)", "int64[N] label", "int64[N] plan", constants)
+
+        start(node, "swapped", labels("0, 1"), labels("1, 0"), OPEN_CANARY)
+        text = status_once_stopped(node, "swapped", lambda: predict(node, "swapped", plan=self.random.randrange(2)))
+        reason = "v2 predicts class 1 for 100% of the rows for which v1 predicts class 0, and for 0% of those"
+        self.assertRegex(text, f", held,.*outputs differ: {reason}")
+
+    @pytest.mark.long
+    def test_code_with_side_effects_gets_no_request_of_the_candidate(self):
+        def script(version):
+            path = folder / version / "model.py"
+            path.parent.mkdir()
+            path.write_text(WRITES_CALLS.format(calls=str(folder / f"{version}.calls")))
+            return path
+
+        python = Node("--python", sys.executable)
+        self.addCleanup(python.stop)
+        wait_for_features(python)
+        start(python, "audited", script("v1"), script("v2"), CANARY)
+        numbers = itertools.count(1)
+        text = status_once_stopped(python, "audited", lambda: predict(python, "audited", a=next(numbers)))
+        self.assertIn(", promoted,", text)
+        stable, candidate = [set((folder / f"{version}.calls").read_text().split()) for version in ("v1", "v2")]
+        self.assertGreater(len(candidate), 100)
+        self.assertEqual(stable & candidate, {"0"}, "only the sample reaches both")
 
     @pytest.mark.long
     def test_a_class_that_the_version_does_not_declare_is_not_named(self):

@@ -101,7 +101,7 @@ def cases(folder):
         runpy.run_path(str(ROOT / "examples/churn/train.py"), run_name="__main__")
     churn = {version: onnx.load(folder / f"churn-v{version}.onnx") for version in (1, 2, 3)}
     customers = pd.read_csv(folder / "customers.csv")[["tenure", "monthly_charges", "support_calls"]]
-    deciles = np.arange(1, 10) / 10
+    deciles, thirds = np.arange(1, 10) / 10, [1 / 3, 2 / 3]
     rare, tenth, half, price = classifier(1, [0.995]), classifier(1, [0.9]), classifier(1, [0.5]), regressor(1)
     forest = RandomForestClassifier(20, min_samples_leaf=20, random_state=0)
     optional = edited(regressor(2), "variable", "variable = Identity(raw) bonus = Sqrt(a)", 0, "float[N, 1] bonus")
@@ -110,6 +110,9 @@ def cases(folder):
 
     def frequent_user(random):
         return int(random.zipf(1.3)) % 4000
+
+    def change(prices):
+        return np.log(prices / 200)
 
     def without_c(rows):
         return rows[["a", "b"]]
@@ -147,15 +150,15 @@ def cases(folder):
         "Returns probabilities in percent": {
             "percent": Case(tenth, edited(classifier(2, [0.9]), "probabilities", "probabilities = Mul(raw, k)", 100))
         },
-        "Swaps a rare class with the common one": {
-            "inverted": Case(tenth, classifier(2, [0.9], relabel=lambda labels: 1 - labels))
+        "Swaps classes, or reverses its score": {
+            "inverted": Case(tenth, classifier(2, [0.9], relabel=lambda labels: 1 - labels)),
+            "balanced": Case(half, classifier(2, [0.5], relabel=lambda labels: 1 - labels)),
+            "permuted": Case(classifier(1, thirds), classifier(2, thirds, relabel=lambda labels: (labels + 1) % 3)),
+            "negated": Case(regressor(1, convert=change), regressor(2, convert=lambda prices: -change(prices))),
         },
         "Never predicts one of the classes": {
             # The class keeps one row, and so its column.
             "lost-class": Case(classifier(1, [0.4, 0.8]), classifier(2, [0.4, 0.9999]))
-        },
-        "Swaps two similarly frequent classes": {
-            "balanced": Case(half, classifier(2, [0.5], relabel=lambda labels: 1 - labels))
         },
         "Reads its features in the wrong order": {"shuffled": Case(half, classifier(2, [0.5], columns=shuffled))},
     }

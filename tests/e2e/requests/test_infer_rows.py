@@ -20,6 +20,7 @@ from google.protobuf import descriptor_pool, message_factory
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 from redis_server import Redis
 from sum_model import sum_of
+from tiny_releases import graph, status
 
 from node import HANG_SECONDS, Node, eventually, listed
 
@@ -129,6 +130,34 @@ class LatencyGate(unittest.TestCase):
             if expected == "failed":
                 # The verdict shows before the rollback, and the next rollout needs the model for itself.
                 self.assertEqual(node.attempt("rollout", "status", name, "--wait").returncode, 7)
+
+
+class SharedRuns(unittest.TestCase):
+    def test_a_reversed_score_holds_a_canary(self):
+        node = Node()
+        self.addCleanup(node.stop)
+        folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        versions = {
+            label: {"artifact": graph(folder, body, inputs="float[N] age"), "batching": {"maxBatch": 64}}
+            for label, body in [("v1", "score = Identity(age)"), ("v2", "score = Neg(age)")]
+        }
+        node.apply("Model", "m", {"versions": versions, "route": {"v1": 100}})
+        eventually("the newest features are on", lambda: node.attempt("get", "teams").returncode == 0)
+        strategy = {"canary": {"steps": [{"weight": "50%", "pause": "1h"}, {"weight": "100%"}]}}
+        node.apply("Rollout", "r", {"model": "m", "to": "v2", "strategy": strategy, "interval": "200ms"})
+        numbers = random.Random(1)
+
+        def fill(message):
+            message.request.model_name = "m"
+            add_input(message.request, "age", "FP32", [numbers.gauss(0, 10) for _ in range(ROWS)])
+            message.keys.extend([""] * ROWS)
+
+        def is_held():
+            call(node, "InferRows", fill)
+            return ", held," in status(node, "r")
+
+        eventually("the rollout is held", is_held)
+        self.assertIn("v2 predicts a high score for 100% of the rows for which v1 predicts a low score", status(node, "r"))
 
 
 class InferRows(unittest.TestCase):

@@ -5,7 +5,7 @@ use starling_domain::{Model, Ordinal};
 use starling_serving::output_samples::sampled_outputs;
 use starling_serving::predicted_class;
 use starling_statistics::verdict::outputs::{
-    Histogram, OutputDifference, SAMPLES_MIN, Share, class_difference, number_difference,
+    Histogram, OutputDifference, SAMPLES_MIN, Share, class_difference, number_difference, swapped_classes,
 };
 use starling_statistics::verdict::{Reason, TestResult, Verdict};
 
@@ -30,14 +30,23 @@ pub(super) fn judge(
 
     let [old, new] = versions.map(|version| label(model, version));
     let percent = |share: Share| format!("{}%", number((share.value() * 1_000.0).round() / 10.0));
+    let class_name =
+        |class| predicted_class::describe(class, stable_version.classes.as_deref().unwrap_or_default());
     let describe = |output: &str, difference| match difference {
         OutputDifference::Class { class, stable, candidate } => {
-            let class =
-                predicted_class::describe(class, stable_version.classes.as_deref().unwrap_or_default());
+            let class = class_name(class);
             format!(
                 "{class} is {} of {new}'s predictions, and {} of {old}'s",
                 percent(candidate),
                 percent(stable)
+            )
+        }
+        OutputDifference::Swap { from, to, moved, kept } => {
+            let [from, to] = [from, to].map(class_name);
+            let from = if from == to { "another" } else { &from };
+            let [moved, kept] = [moved, kept].map(percent);
+            format!(
+                "{new} predicts {to} for {moved} of the rows for which {old} predicts {from}, and for {kept} of those for which {old} predicts the same"
             )
         }
         OutputDifference::Constant => {
@@ -71,6 +80,8 @@ pub(super) fn judge(
             },
         )
     });
+    let swap = || Some(describe("", swapped_classes(measures.outputs.get(&versions[1])?.pairs()?)?));
+    let difference = difference.or_else(swap);
     (
         TestResult { verdict: if difference.is_some() { Verdict::Fail } else { Verdict::Pass }, ..open },
         difference,

@@ -10,6 +10,7 @@ use starling_engine::tensor::classification::Classification;
 use starling_proto::inference::ModelInferRequest;
 use tokio::sync::OwnedSemaphorePermit;
 
+use super::paired_run::PairedRun;
 use super::pass_through::PassThroughTensors;
 use super::ranking::Candidates;
 use super::serve::InferenceInner;
@@ -44,6 +45,7 @@ pub(super) struct Prepared {
     pub explanation: Option<Box<PendingExplanation>>,
     /// Copies of the request for shadow versions.
     pub copies: Option<Box<PendingCopies>>,
+    pub paired_run: Option<Box<PairedRun>>,
     /// Whether the request follows MLServer's conventions.
     pub is_for_mlserver: bool,
     /// Whether the response names its version by the number from an import.
@@ -128,6 +130,7 @@ impl InferenceInner {
             prepared.lookups.as_ref().map_or(&[][..], |lookups| &lookups.lacking_shadows);
         prepared.copies =
             self.shadowing.begin(request, routed, context, &prepared.facts, shadows_lacking_inputs);
+        prepared.paired_run = self.begin_paired_run(request, routed, &prepared);
         Ok(prepared)
     }
 
@@ -241,6 +244,8 @@ impl Prepared {
             explanation,
             // Shadows are sampled for each row.
             copies: _,
+            // Each shared run begins its own.
+            paired_run: _,
             // The conventions do not apply to streams.
             is_for_mlserver: _,
             shows_imported_number: _,

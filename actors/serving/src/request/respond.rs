@@ -41,6 +41,7 @@ impl InferenceInner {
             pass_through,
             explanation,
             mut copies,
+            paired_run,
             is_for_mlserver,
             shows_imported_number,
             input_sources: _,
@@ -58,6 +59,9 @@ impl InferenceInner {
         // Like the inference log, the shadows get all rows as the model gave them.
         let copies =
             copies.map(|copies| copies.record_response(&response, version, routed.decision, latency));
+        if let (Some(run), None) = (paired_run, &retried_on) {
+            self.spawn_paired_run(run, response.clone());
+        }
         classification.apply(is_batched(&version.version), &mut response)?;
         pass_through.add_to(&version.version.signature.outputs, &mut response);
 

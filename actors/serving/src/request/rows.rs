@@ -259,16 +259,17 @@ impl<'a> Call<'a> {
 
 impl Batch<'_> {
     /// `None` if each row must be answered alone. None of them has been counted then.
-    async fn serve_batch(self, inner: &InferenceInner, prepared: Prepared) -> Option<Vec<RowsOutcome>> {
+    async fn serve_batch(self, inner: &InferenceInner, mut prepared: Prepared) -> Option<Vec<RowsOutcome>> {
         if self.rows.len() < 2 {
             return None;
         }
 
         // All rows have the same version, so one of them stands for the batch.
         let Row { routed, context, .. } = self.rows[1];
+        let request = Box::new(self.group.request.take(&Vec::from_iter(self.range.clone())));
+        prepared.paired_run = inner.begin_paired_run(&request, routed, &prepared);
         let run = context.for_run(Instant::now(), &prepared.facts);
         let facts = RequestFacts { context, routed, prepared: &prepared, run: &run };
-        let request = Box::new(self.group.request.take(&Vec::from_iter(self.range.clone())));
         let mut response = inner.run_shared(request, facts).await.ok()?;
         let latency = run.arrived.elapsed();
         let Some(by_row) = ResponseRows::new(response.response.clone(), self.rows.len()) else {
@@ -289,6 +290,8 @@ impl Batch<'_> {
         answered.sort_unstable();
         if !outcomes.is_empty() {
             response.response = by_row.take(&answered);
+            // The rows of the response are no longer those of the request.
+            prepared.paired_run = None;
         }
 
         match inner.respond(Ok(response), latency, context, routed.clone(), prepared).await {

@@ -304,6 +304,11 @@ impl LoadedVersion {
         self.version.plan.remote.as_ref().map(|(link, _)| link.name.as_str())
     }
 
+    /// Whether the version may run on rows that no caller has sent to it.
+    pub(crate) fn takes_probes(&self) -> bool {
+        self.version.plan.takes_probes
+    }
+
     pub(crate) fn is_remote(&self) -> bool {
         self.version.plan.remote.is_some()
     }

@@ -19,6 +19,8 @@ const MARGIN: f64 = 0.25;
 const OCTAVE: i32 = 16;
 /// Smaller numbers count as 0, and larger ones share the last octave.
 const EXPONENT_MAX: i32 = 40;
+/// A [`pair`] has this many bits for the candidate's class.
+const CLASS_BITS: i32 = 16;
 
 /// Counts by bucket. A bucket is a class, or a range of numbers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +37,9 @@ pub struct Share {
 pub enum OutputDifference {
     /// The candidate predicts this class much more often, or hardly ever.
     Class { class: i32, stable: Share, candidate: Share },
+    /// The candidate predicts `to` more often for the rows that the stable version puts in `from` (`moved`) than for
+    /// those that it puts in `to` (`kept`).
+    Swap { from: i32, to: i32, moved: Share, kept: Share },
     /// The candidate has only one bucket.
     Constant,
     /// The shares of the class scores that are outside 0 to 1.
@@ -50,6 +55,12 @@ pub fn bucket(value: f64) -> i32 {
     let size = (value.abs() as f32).to_bits() >> 19;
     let size = (size as i32 - (127 - EXPONENT_MAX) * OCTAVE + 1).clamp(0, (2 * EXPONENT_MAX + 1) * OCTAVE);
     if value < 0.0 { -size } else { size }
+}
+
+/// The bucket for the classes that the two versions predict for one row.
+#[must_use]
+pub fn pair(stable: i32, candidate: i32) -> i32 {
+    stable << CLASS_BITS | candidate
 }
 
 /// The smallest number of a positive bucket.
@@ -102,9 +113,9 @@ impl Share {
         self.count as f64 / self.total as f64
     }
 
-    fn exceeds(self, other: Self) -> bool {
+    fn exceeds(self, other: Self, margin: f64) -> bool {
         let settings = TestSettings::DEFAULT;
-        rate_difference(other.count, other.total, self.count, self.total, MARGIN, &settings).verdict
+        rate_difference(other.count, other.total, self.count, self.total, margin, &settings).verdict
             == Verdict::Fail
     }
 
@@ -128,17 +139,31 @@ pub fn class_difference(stable: &Histogram, candidate: &Histogram) -> Option<Out
         return None;
     }
     let [stable_total, total] = [stable, candidate].map(Histogram::total);
-    let differs = |class: &i32| {
-        let before = Share { count: stable.count(*class), total: stable_total };
-        let now = Share { count: candidate.count(*class), total };
-        let is_lost = stable.0.len() <= CLASSES_MAX && now.vanishes(before);
-        (is_lost || now.value() > MARGIN && now.exceeds(before)).then_some(OutputDifference::Class {
-            class: *class,
-            stable: before,
-            candidate: now,
-        })
-    };
+    let differs =
+        |class: &i32| {
+            let before = Share { count: stable.count(*class), total: stable_total };
+            let now = Share { count: candidate.count(*class), total };
+            let is_lost = stable.0.len() <= CLASSES_MAX && now.vanishes(before);
+            (is_lost || now.value() > MARGIN && now.exceeds(before, MARGIN))
+                .then_some(OutputDifference::Class { class: *class, stable: before, candidate: now })
+        };
     stable.0.keys().chain(candidate.0.keys()).find_map(differs)
+}
+
+/// Looks for swapped classes in the counts of each [`pair`]. Versions that agree no better than by chance pass, because
+/// real retrainings of a weak model do that.
+#[must_use]
+pub fn swapped_classes(pairs: &Histogram) -> Option<OutputDifference> {
+    let share = |stable: i32, candidate: i32| Share {
+        count: pairs.count(pair(stable, candidate)),
+        total: pairs.0.range(pair(stable, 0)..pair(stable + 1, 0)).map(|(_, count)| count).sum(),
+    };
+    pairs.0.keys().find_map(|bucket| {
+        let (from, to) = (bucket >> CLASS_BITS, bucket & ((1 << CLASS_BITS) - 1));
+        let [moved, kept] = [share(from, to), share(to, to)];
+        let is_swapped = kept.total > 0 && moved.value() - kept.value() > MARGIN && moved.exceeds(kept, 0.0);
+        is_swapped.then_some(OutputDifference::Swap { from, to, moved, kept })
+    })
 }
 
 /// Compares the values of one output, which are counted by [`bucket`].
@@ -171,7 +196,7 @@ pub fn number_difference(
         let gap = |(_, larger, smaller): &(i32, Share, Share)| larger.value() - smaller.value();
         let (start, larger, smaller) = shares.max_by(|one, other| gap(one).total_cmp(&gap(other)))?;
         let bound = f64::from(sign) * lower_bound(start);
-        larger.exceeds(smaller).then_some(OutputDifference::Scale {
+        larger.exceeds(smaller, MARGIN).then_some(OutputDifference::Scale {
             is_candidate_larger,
             bound,
             larger,
@@ -232,6 +257,42 @@ mod tests {
             assert!(class_difference(&classes(random, before), &classes(random, now)).is_some(), "{before}");
         }
         assert_eq!(class_difference(&classes(random, 0.5), &drawn(random, SAMPLES_MIN - 1, |_| 0)), None);
+    }
+
+    /// The candidate predicts `relabel` of the stable version's class in `agreement` of the rows, and otherwise any.
+    fn pairs(
+        random: &mut StdRng,
+        rows: u64,
+        classes: i32,
+        agreement: f64,
+        relabel: fn(i32) -> i32,
+    ) -> Histogram {
+        let mut pairs = Histogram::default();
+        for _ in 0..rows {
+            let [stable, any] = [(); 2].map(|()| random.random_range(0..classes));
+            pairs.add(pair(stable, if random.random_bool(agreement) { relabel(stable) } else { any }), 1);
+        }
+        pairs
+    }
+
+    #[test]
+    fn swapped_classes_are_found_although_their_shares_are_equal() {
+        let random = &mut StdRng::seed_from_u64(3);
+        let swap = |class| if class < 2 { 1 - class } else { class };
+        assert!(swapped_classes(&pairs(random, 200, 2, 0.6, swap)).is_some());
+        assert!(swapped_classes(&pairs(random, 200, 3, 0.8, |class| (class + 1) % 3)).is_some());
+        let found = swapped_classes(&pairs(random, 400, 10, 0.9, swap));
+        assert!(matches!(found, Some(OutputDifference::Swap { from: 0, to: 1, .. })), "{found:?}");
+    }
+
+    #[test]
+    fn versions_that_agree_by_chance_or_better_have_no_swap() {
+        let random = &mut StdRng::seed_from_u64(4);
+        for index in 0..1_000 {
+            let (rows, classes) = (random.random_range(1..400), random.random_range(1..6));
+            let agreement = f64::from(index % 4) / 4.0;
+            assert_eq!(swapped_classes(&pairs(random, rows, classes, agreement, |class| class)), None);
+        }
     }
 
     #[test]

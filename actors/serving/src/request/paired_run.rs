@@ -1,0 +1,94 @@
+//! Has the stable version score some of the requests that a rollout's candidate has answered, for the gate
+//! `similarOutputs`. Only the same rows show that two classes of similar frequency are swapped.
+//!
+//! No caller waits for these runs, and they reach no log, metric of requests or alert.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
+use starling_statistics::verdict::outputs::Histogram;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::prepare::Prepared;
+use super::serve::InferenceInner;
+use crate::context::{RunContext, RunFacts};
+use crate::routing::routed_rollout::RoutedRollout;
+use crate::routing::router::Routed;
+use crate::traffic::CellKey;
+use crate::versions::host::LoadedVersion;
+
+/// A node compares about this many rows in each stage.
+const ROWS_MAX: u64 = 1_000;
+const RUNS_AT_ONCE: usize = 4;
+/// A run yields to all requests, and is dropped if it has not begun after this time.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Limits the paired runs of one stage.
+#[derive(Debug)]
+pub(crate) struct PairBudget {
+    rows: AtomicU64,
+    runs: Arc<Semaphore>,
+}
+
+impl Default for PairBudget {
+    fn default() -> Self {
+        Self { rows: AtomicU64::new(0), runs: Arc::new(Semaphore::new(RUNS_AT_ONCE)) }
+    }
+}
+
+/// A request that the stable version gets once the candidate has answered it.
+pub(super) struct PairedRun {
+    rollout: Arc<RoutedRollout>,
+    stable: Arc<LoadedVersion>,
+    request: ModelInferRequest,
+    facts: RunFacts,
+    candidate_cell: CellKey,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl InferenceInner {
+    /// `None` unless the gate wants this request, and this node has a stable version without side effects.
+    pub(super) fn begin_paired_run(
+        &self,
+        request: &ModelInferRequest,
+        routed: &Routed,
+        prepared: &Prepared,
+    ) -> Option<Box<PairedRun>> {
+        let rollout = routed.model.rollout.as_ref()?;
+        let sampler = rollout.sampler.as_ref()?;
+        // The response of a ranking has its rows in another order.
+        let is_wanted = routed.version.id != rollout.stable.id
+            && sampler.pair_budget.rows.load(Relaxed) < ROWS_MAX
+            && sampler.wants(routed.decision.arm?)
+            && prepared.candidates.is_none();
+        if !is_wanted {
+            return None;
+        }
+        let stable = self.local.get(rollout.stable.id).filter(|stable| stable.takes_probes())?;
+        Some(Box::new(PairedRun {
+            _permit: Arc::clone(&sampler.pair_budget.runs).try_acquire_owned().ok()?,
+            request: rollout.stable.schema.fitted(request, &rollout.stable.version)?,
+            rollout: Arc::clone(rollout),
+            stable,
+            facts: prepared.facts.clone(),
+            candidate_cell: CellKey { version: routed.version.id, epoch: routed.decision.epoch.get() },
+        }))
+    }
+
+    /// `response` is the candidate's.
+    pub(super) fn spawn_paired_run(&self, run: Box<PairedRun>, response: ModelInferResponse) {
+        let reports = Arc::clone(&self.reports);
+        tokio::spawn(async move {
+            let PairedRun { rollout, stable, request, facts, candidate_cell, _permit } = *run;
+            let Some(sampler) = &rollout.sampler else { return };
+            let context = RunContext::new(&facts, Some(Instant::now() + WAIT_MAX));
+            let stable_response = stable.infer_copy(request, &context).await;
+            let samples = stable_response.map(|it| sampler.pair([&it, &response])).unwrap_or_default();
+            // A run without a result counts too, so that the runs come to an end.
+            sampler.pair_budget.rows.fetch_add(samples.pairs().map_or(0, Histogram::total).max(1), Relaxed);
+            reports.traffic.requests.drawn.record_samples(candidate_cell, &samples);
+        });
+    }
+}
