@@ -1,20 +1,23 @@
 """A push or a local run that would leave out a part of the model is refused, and its advice works."""
 
 import json
+import lzma
 import os
 import pickle
 import re
 import shutil
+import zipfile
 from unittest import mock
 
 import joblib
 import numpy as np
 import pandas as pd
 import pytest
+import skops.io
 import xgboost
 from onnx_file import identity
 from sklearn.linear_model import LinearRegression
-from sklearn.pipeline import make_pipeline
+from sklearn.pipeline import Pipeline, make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 from node import Node
@@ -135,6 +138,48 @@ def test_training_data_stops_the_push_of_a_saved_model(node, tmp_path):
     assert lines == ["/data/X_train.pkl", "/data/y.joblib", "/patients.csv"]
     write(tmp_path, {".starlingignore": "\n".join(lines)})
     node.run("model", "push", "trained", tmp_path)
+
+
+def mlmodel(loader):
+    return f"flavors:\n  python_function:\n    loader_module: {loader}\n    model_path: model.pkl\n"
+
+
+def stopped_at(node, folder):
+    """The files that a push stops at. It names all at once, and the secret ends it before a model is loaded."""
+    write(folder, {"patients.csv": ROWS.to_csv(index=False), ".env": "KEY=1"})
+    lines = refusal(node, "model", "push", "stopped", folder).partition("before its line. ")[2].split()
+    return [line for line in lines if line != "/.env"]
+
+
+PLAIN = pickle.dumps(Pipeline([("preprocess", SCALER), ("fit", MODEL)]))
+PROJECTS = {
+    "skops": {"model.skops": skops.io.dumps(MODEL), "train.py": ""},
+    "xz": {"model.pkl.xz": lzma.compress(PLAIN), "train.py": ""},
+    "mlflow": {"model.pkl": PLAIN, "MLmodel": mlmodel("mlflow.sklearn")},
+    "settings": {"model.pkl": PLAIN, "config.json": '{"model_type": "linear"}'},
+    "script named like a step": {"model.pkl": PLAIN, "preprocess.py": ""},
+}
+
+
+@pytest.mark.parametrize("kind", PROJECTS)
+def test_training_data_stops_the_push_of_any_project_without_own_code(node, tmp_path, kind):
+    assert stopped_at(node, write(tmp_path, PROJECTS[kind])) == ["/patients.csv"]
+
+
+def test_a_notebook_with_outputs_counts_as_training_data(node, tmp_path):
+    outputs = {"run.ipynb": [{"output_type": "stream", "text": [str(ROWS)]}], "cleared.ipynb": []}
+    files = {name: json.dumps({"cells": [{"outputs": shown}]}) for name, shown in outputs.items()}
+    assert stopped_at(node, write(tmp_path, files | {"model.pkl": PLAIN})) == ["/patients.csv", "/run.ipynb"]
+
+
+def test_tables_pass_next_to_any_form_of_own_code(node, tmp_path):
+    with zipfile.ZipFile(write(tmp_path / "skops", {"rates.py": ""}) / "model.skops", "w") as archive:
+        archive.writestr("schema.json", json.dumps({"__class__": "Model", "__module__": "rates"}))
+    write(tmp_path / "pickle", {"model.pkl": b"\x80\x04\x8c\x05rates\x94\x8c\x05Model\x94\x93)\x81.", "rates.py": ""})
+    write(tmp_path / "mlflow", {"model.pkl": PLAIN, "MLmodel": mlmodel("mlflow.pyfunc.model")})
+    for kind in ("skops", "pickle", "mlflow"):
+        assert "/.env" in refusal(node, "model", "push", "stopped", write(tmp_path / kind, {".env": "KEY=1"}))
+        assert stopped_at(node, tmp_path / kind) == []
 
 
 def test_a_table_that_the_module_of_a_pickle_may_read_is_uploaded(node, tmp_path):

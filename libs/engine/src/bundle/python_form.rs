@@ -198,7 +198,7 @@ fn ends_in(path: &Path, endings: &[&str]) -> bool {
     path.extension().and_then(|ending| ending.to_str()).is_some_and(|ending| endings.contains(&ending))
 }
 
-fn is_skops(file: &Path) -> bool {
+pub(super) fn is_skops(file: &Path) -> bool {
     zip_names(file).iter().any(|name| name == "schema.json")
 }
 

@@ -2,18 +2,22 @@
 //! training data. It searches bytes, and loads nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use regex::bytes::Regex;
+use zip::ZipArchive;
 
 use super::Library;
 use super::foreign_format::HEAD_BYTES;
-use super::python_form::{head, library_of_step};
+use super::python_form::{CODE_BYTES_MAX, head, is_skops, library_of_step};
+use super::text_files::is_text_model;
 use super::unused_parts::{PICKLE_BYTES_MAX, pickle_head};
 use crate::mlserver::SETTINGS_FILE;
 
-/// The loaders of MLflow, Hugging Face, Triton and MLServer choose their own files.
-const LOADER_FILES: [&str; 4] = ["MLmodel", "config.json", "config.pbtxt", SETTINGS_FILE];
+/// These loaders of MLflow read only the file that their library has saved.
+const LIBRARY_LOADERS: [&str; 5] = ["sklearn", "xgboost", "lightgbm", "catboost", "statsmodels"];
 const CODE_EXTENSIONS: [&str; 4] = ["py", "pyc", "so", "whl"];
 /// A pickle that names one of these modules holds code, or needs that of a script.
 const CODE_MODULES: [&str; 3] = ["cloudpickle", "dill", "__main__"];
@@ -36,22 +40,62 @@ pub(super) fn find<'a>(
 
     let mut pickles = Vec::new();
     for (name, file) in files {
-        if LOADER_FILES.into_iter().any(|loader| Path::new(name).ends_with(loader)) {
+        if chooses_own_files(name, file) {
             return BTreeSet::new();
         }
         let is_step = steps.contains(name.as_str());
-        if !is_step && (is_table(name) || search(file, HEAD_BYTES as u64, &pickled_table) == Some(true)) {
+        let has_rows = is_table(name)
+            || name.ends_with(".ipynb") && has_outputs(file)
+            || search(file, HEAD_BYTES as u64, &pickled_table);
+        if has_rows && !is_step {
             tables.insert(file.as_path());
         } else if matches!(library_of_step(file), Ok(Some(Library::Joblib))) {
             pickles.push(file);
         }
     }
 
-    let may_run_code = |file: &PathBuf| search(file, PICKLE_BYTES_MAX, &own_code) != Some(false);
+    let may_run_code = |file: &PathBuf| match skops_schema(file) {
+        Some(schema) => own_code.is_match(&schema),
+        None => search(file, PICKLE_BYTES_MAX, &own_code),
+    };
     if tables.is_empty() || pickles.into_iter().any(may_run_code) { BTreeSet::new() } else { tables }
 }
 
-/// Matches a pickle's reference to a module of the folder, or to one of [`CODE_MODULES`].
+/// Whether the file configures a loader of MLflow, Hugging Face, Triton or MLServer that may read any other file.
+fn chooses_own_files(name: &str, file: &Path) -> bool {
+    match name.rsplit('/').next() {
+        Some("MLmodel") => !has_library_loader(file),
+        Some("config.json") => file.parent().is_some_and(is_text_model),
+        Some("config.pbtxt" | SETTINGS_FILE) => true,
+        _ => false,
+    }
+}
+
+fn has_library_loader(mlmodel: &Path) -> bool {
+    let bytes = head(mlmodel, CODE_BYTES_MAX).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let loader = text.lines().find_map(|line| line.trim().strip_prefix("loader_module: mlflow."));
+    loader.is_some_and(|loader| LIBRARY_LOADERS.contains(&loader))
+}
+
+/// The outputs of a notebook's cells usually show rows of the training data.
+fn has_outputs(notebook: &Path) -> bool {
+    head(notebook, PICKLE_BYTES_MAX)
+        .is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains("\"output_type\""))
+}
+
+/// The JSON that names the module of each object. `None` if the file is not of skops.
+fn skops_schema(file: &Path) -> Option<Vec<u8>> {
+    if !is_skops(file) {
+        return None;
+    }
+    let mut archive = ZipArchive::new(BufReader::new(File::open(file).ok()?)).ok()?;
+    let mut schema = Vec::new();
+    archive.by_name("schema.json").ok()?.take(PICKLE_BYTES_MAX).read_to_end(&mut schema).ok()?;
+    Some(schema)
+}
+
+/// Matches a reference of a pickle or of skops to a module of the folder, or to one of [`CODE_MODULES`].
 fn code_pattern(files: &BTreeMap<String, PathBuf>) -> String {
     let mut modules = BTreeSet::from(CODE_MODULES);
     for name in files.keys() {
@@ -61,11 +105,13 @@ fn code_pattern(files: &BTreeMap<String, PathBuf>) -> String {
     }
     modules.remove("");
     let names = Vec::from_iter(modules.into_iter().map(regex::escape)).join("|");
-    format!(r"(?s-u:c|\x8c.)({names})(?-u:[.\n\x94])")
+    // Since protocol 4, only the class and the 0x93 after a module's name tell it from a step's name.
+    let rest_of_global = r"(?s-u:(\.[\w.]+)?\x94(\x8c.[\w.]+\x94|h.|j.{4})\x93)";
+    format!(r#"(c|"__module__": ")({names})[.\n"]|(?s-u:\x8c.)({names}){rest_of_global}"#)
 }
 
-/// `None` if the file is no pickle that can be searched.
-fn search(file: &Path, bytes_max: u64, pattern: &Regex) -> Option<bool> {
-    let start = head(file, 2).ok()?;
-    Some(pattern.is_match(&pickle_head(file, &start, bytes_max)?))
+/// False for a pickle that cannot be searched, as in xz, so that the user decides about the tables next to it.
+fn search(file: &Path, bytes_max: u64, pattern: &Regex) -> bool {
+    let start = head(file, 2).unwrap_or_default();
+    pickle_head(file, &start, bytes_max).is_some_and(|bytes| pattern.is_match(&bytes))
 }

@@ -110,7 +110,8 @@ pub(super) fn check(
         reasons.push(format!("Git ignores the table{plural} {}", list_first(&tables, NAMES_MAX)));
     }
     if !needless.is_empty() {
-        reasons.push(format!("the model does not read the data in {}", list_first(&needless, NAMES_MAX)));
+        let listed = list_first(&needless, NAMES_MAX);
+        reasons.push(format!("the model does not seem to read the data in {listed}"));
     }
     if reasons.is_empty() {
         return Ok(());
