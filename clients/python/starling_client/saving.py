@@ -161,7 +161,7 @@ def with_formula_columns(state: dict[str, Any]) -> dict[str, Any]:
     # A dot stands for all other columns.
     if not isinstance(formula, str) or not frames.is_frame(frame) or re.search(r"(?<![\w)])\.(?!\w)", formula):
         return state
-    is_named = [bool(re.search(rf"(?<!\w){re.escape(str(name))}(?!\w)", formula)) for name in state["frame"].columns]
+    is_named = [stats_results.is_named(name, formula) for name in state["frame"].columns]
     return state | {"frame": state["frame"].loc[:, is_named].copy()}
 
 

@@ -2,12 +2,19 @@
 
 import contextlib
 import copy
+import pickle
+import re
 import warnings
 from typing import Any
+
+import cloudpickle
 
 from . import inspection
 
 COMPARED_ROWS = 100
+# A formula's function that learns from a whole column, with its first argument.
+LEARNING_CALL = re.compile(r"\b(?:center|standardize|scale|poly|bs|cr|cc|cs|te)\([^,)]*")
+CATEGORY_CALL = re.compile(r"\bC\([^,)]*")
 
 
 def without_rows(results: Any) -> Any:
@@ -17,17 +24,51 @@ def without_rows(results: Any) -> Any:
     model: Any = getattr(results, "model", None)
     if getattr(model, "exog", None) is None or not inspection.is_a(model, "statsmodels", "Model"):
         return results
-    # A forecast continues its series, and loading evaluates a formula on its table.
-    if hasattr(model, "formula") or inspection.is_a(model, "statsmodels", "TimeSeriesModel"):
+    # A forecast continues its series.
+    if inspection.is_a(model, "statsmodels", "TimeSeriesModel"):
         return results
 
     with contextlib.suppress(Exception):
         reduced = reduced_copy(results)
-        rows = model.exog[:COMPARED_ROWS]
-        if (reduced.predict(rows) == results.predict(rows)).all():
+        if hasattr(model, "formula"):
+            # Loading evaluates the formula on its table.
+            reduced.model.data.frame = stand_in(model.data.frame, model.formula)
+            if predicts_same(pickle.loads(cloudpickle.dumps(reduced)), results):
+                return reduced
+        elif (reduced.predict(rows := model.exog[:COMPARED_ROWS]) == results.predict(rows)).all():
             return reduced
     warnings.warn(f"the model holds {len(model.exog)} training rows, so all of them are uploaded", stacklevel=1)
     return results
+
+
+def stand_in(frame: Any, formula: str) -> Any:
+    """A table from which the formula learns the same, and whose columns are sorted each by itself. A column keeps all
+    its values only if a function learns from them, and otherwise its categories or its extremes."""
+    learning, categorical = (" ".join(call.findall(formula)) for call in (LEARNING_CALL, CATEGORY_CALL))
+    columns = {}
+    for name in (name for name in frame.columns if is_named(name, formula)):
+        values = frame[name].sort_values()
+        if not is_named(name, learning):
+            values = values.dropna().drop_duplicates()
+            if values.dtype.kind in "iufMm" and not is_named(name, categorical):
+                values = values.iloc[[0, -1]]
+        columns[name] = values
+    rows = range(max(map(len, columns.values())))
+    return type(frame)({name: one.array[[row % len(one) for row in rows]] for name, one in columns.items()})
+
+
+def is_named(column: Any, formula: str) -> bool:
+    return bool(re.search(rf"(?<!\w){re.escape(str(column))}(?!\w)", formula))
+
+
+def predicts_same(loaded: Any, results: Any) -> bool:
+    """Compares all rows, because a category may be in only one. Sums of a sorted column differ by rounding."""
+    import numpy
+
+    frame = results.model.data.frame
+    expected = numpy.asarray(results.predict(frame))
+    tolerance = 1e-10 * numpy.nanmax(abs(expected))
+    return numpy.allclose(loaded.predict(frame), expected, rtol=0, atol=tolerance, equal_nan=True)
 
 
 def reduced_copy(results: Any) -> Any:
@@ -40,10 +81,13 @@ def reduced_copy(results: Any) -> Any:
     blank_row[0, [index != data.const_idx for index in range(blank_row.shape[1])]] = 0
 
     count = len(model.exog)
-    reduced.remove_data()
-    # That leaves the targets of MNLogit, the residuals of GEE, and groups and exposures.
     inner = getattr(reduced, "_results", reduced)
-    for values in (vars(model), vars(inner), getattr(inner, "_cache", {}), getattr(inner, "cov_kwds", None) or {}):
+    # `remove_data` needs a cache, which the results of MixedLM get only at its first use.
+    vars(inner).setdefault("_cache", {})
+    reduced.remove_data()
+    # That leaves the targets of formulas and of MNLogit, the residuals of GEE, and groups and exposures.
+    caches = (data._cache, inner._cache, getattr(inner, "cov_kwds", None) or {})
+    for values in (vars(model), vars(data), vars(inner), *caches):
         values.update({name: None for name, value in values.items() if row_count(value) == count})
     model.exog, data.orig_exog = blank_row, columns
     return reduced

@@ -249,6 +249,27 @@ def test_a_formula_is_uploaded_without_the_columns_that_it_does_not_name(pickled
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", ["ols", "glm", "logit", "mixedlm"])
+def test_a_formula_is_uploaded_without_its_rows(pickled, kind):
+    random = np.random.default_rng(0)
+    train = pd.DataFrame(random.random((300, 2)), TRAIN.email[:300], ["income", "age"])
+    train = train.assign(
+        y=random.integers(0, 2, 300), plan=random.choice(["a", "b", "c"], 300), shop=np.arange(300) % 4
+    )
+    train.iloc[7, 0] = np.nan
+    options = {"groups": "shop", "missing": "drop"} if kind == "mixedlm" else {}
+    fitted = getattr(formulas, kind)("y ~ np.log(income) * plan + standardize(age) + C(shop)", train, **options).fit()
+    written = pickled(fitted)
+    incomes = train.income.dropna().sort_values()[1:-1]
+    assert not any(value.tobytes() in written for value in np.concatenate([incomes, np.log(incomes)]))
+    assert b"example.com" not in written
+    loaded = pickle.loads(written)
+    assert loaded.model.data.frame.age.is_monotonic_increasing
+    np.testing.assert_allclose(loaded.predict(train), fitted.predict(train))
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("kind", ["OLS", "GLM", "Logit", "MNLogit"])
 def test_results_of_arrays_are_uploaded_without_their_rows(pickled, kind):
     random = np.random.default_rng(0)
