@@ -129,6 +129,10 @@ def main(model_file: str, rows_file: str, path: str, result_file: str) -> None:
             imported[""].add(module.partition(".")[0])
             return super().find_class(module, name)
 
+        # statsmodels looks for a formula's names, such as `np`, further up the stack than `main` alone would reach.
+        def load(self) -> Any:
+            return super().load()
+
     with open(rows_file, "rb") as file:
         rows = pickle.load(file)
     builtins.__import__ = noting

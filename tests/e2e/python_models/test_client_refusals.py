@@ -282,6 +282,12 @@ def test_results_of_arrays_are_uploaded_without_their_rows(pickled, kind):
 
 
 @pytest.mark.long
+def test_a_formula_that_calls_numpy_is_saved(save):
+    fitted = formulas.ols("y ~ np.log(x)", pd.DataFrame({"x": [1.0, 2, 3], "y": [1.0, 3, 4]})).fit()
+    assert "model.pkl" in save(fitted)
+
+
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 def test_a_time_series_keeps_its_data(pickled):
     series, rows = np.sin(np.arange(50)), np.arange(50.0)[:, None]
