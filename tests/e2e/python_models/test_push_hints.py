@@ -92,6 +92,10 @@ class Hints(NativeTest):
         self.hint("if it is your own code, .*push the folder that has both; otherwise install", folder / "model.pkl")
         self.assert_serves(DOUBLED, folder)
 
+    def hint_that_another_scikit_learn_has_saved_gradient_boosting(self):
+        pickled = b"\x80\x02csklearn.ensemble._gb\nGradientBoostingRegressor\nc_loss\nCyHalfSquaredError\n\x86."
+        self.hint("another version has written a pickle", self.project({"model.pkl": pickled}))
+
     def hint_to_move_a_module(self):
         for module, top, target in [("features", "features.py", ""), ("acme.steps.features", "acme", "src")]:
             folder = self.with_own_module(module)

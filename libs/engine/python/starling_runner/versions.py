@@ -94,7 +94,8 @@ def advice(error):
         return ""
     if first_failure and isinstance(error, ImportError):
         return f"; the environment that its files describe has failed before: {first_failure}"
-    lacks = LACKS.search(str(error))
+    # Older pickles of gradient boosting name a module of scikit-learn without its package.
+    lacks = LACKS.search(str(error).replace("named '_loss'", "named 'sklearn._loss'"))
     package = sys.modules.get(lacks[1] or lacks[2]) if lacks else None
     is_missing = isinstance(error, ModuleNotFoundError) and not lacks
     if differing and not is_missing:
