@@ -135,10 +135,15 @@ impl InputWatch {
         }
     }
 
-    /// Whether a varying input has had only one value in this window, other than 0 and the empty text.
-    pub(super) fn is_stuck_on_a_value(&self) -> bool {
-        let is_zero = self.previous.and_then(rank).is_none_or(|rank| rank == 0.0);
-        self.baseline.can_be_stuck() && self.is_constant() && !is_zero
+    /// The only value that a varying input has had in this window, unless it is 0 or the empty text.
+    pub(super) fn stuck_value(&self) -> Option<f64> {
+        let value = rank(self.previous?)?;
+        (self.baseline.can_be_stuck() && self.is_constant() && value != 0.0).then_some(value)
+    }
+
+    /// Whether the input has changed in this window. Ids and times do not count: they change in a repeated request too.
+    pub(super) fn varies(&self) -> bool {
+        !self.baseline.is_ordered() && !self.is_constant()
     }
 
     /// The first row may differ from the last one of the window before.

@@ -89,8 +89,7 @@ impl CallerWatch {
     pub fn advance(&mut self, now_s: u32) -> bool {
         let length_s = now_s.saturating_sub(self.window_start_s);
         if self.rows >= WINDOW_ROWS_MIN && length_s >= MINUTE_S {
-            // Two inputs that get stuck together show that a request is being repeated.
-            let is_repeated = self.inputs.iter().filter(|input| input.is_stuck_on_a_value()).count() >= 2;
+            let is_repeated = self.repeats_a_request();
             for input in &mut self.inputs {
                 if is_repeated && input.is_constant() {
                     input.skip_window();
@@ -106,5 +105,13 @@ impl CallerWatch {
         self.window_start_s = now_s;
         self.rows = 0;
         true
+    }
+
+    /// Whether the window is one request, sent again and again. Defaults get inputs stuck too, but they leave others
+    /// varying, or are the same for all.
+    fn repeats_a_request(&self) -> bool {
+        let mut values = self.inputs.iter().filter_map(InputWatch::stuck_value);
+        let Some(first) = values.next() else { return false };
+        values.any(|value| value != first) && !self.inputs.iter().any(InputWatch::varies)
     }
 }

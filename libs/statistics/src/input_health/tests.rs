@@ -256,13 +256,21 @@ fn the_finding_of_a_silent_caller_ends_and_its_baseline_stays() {
 }
 
 #[test]
-fn a_repeated_request_is_no_finding_but_inputs_that_fall_to_zero_are() {
+fn a_repeated_request_is_no_finding_but_inputs_that_fall_to_defaults_are() {
     let zero: Source = |_, _| Value::Number(0.0);
-    let repeated: [Source; 4] =
-        [|_, _| Value::Number(7e5), |_, _| Value::Number(8.0), zero, |_, _| Value::Null];
-    for (broken, count) in [(repeated, 0), ([zero, zero, amount, amount], 2)] {
-        let mut simulation = Simulation::new(4, 20, 1);
-        simulation.run(0..HOUR_S, &[amount as Source; 4]);
+    let eight: Source = |_, _| Value::Number(8.0);
+    let large: Source = |_, _| Value::Number(7e5);
+    let null: Source = |_, _| Value::Null;
+    let timestamp = HEALTHY[17].1;
+    let cases: [([Source; 5], usize); 4] = [
+        ([large, eight, zero, null, timestamp], 0),
+        ([zero, zero, amount, amount, timestamp], 2),
+        ([large, eight, null, amount, timestamp], 3),
+        ([eight, eight, eight, eight, timestamp], 4),
+    ];
+    for (broken, count) in cases {
+        let mut simulation = Simulation::new(5, 20, 1);
+        simulation.run(0..HOUR_S, &[amount, amount, amount, amount, timestamp]);
         assert_eq!(simulation.run(HOUR_S..2 * HOUR_S, &broken).len(), count);
     }
 }
