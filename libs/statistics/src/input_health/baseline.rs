@@ -6,6 +6,8 @@ use super::{MARKS, MINUTE_S, Mark};
 const LEARNING_WINDOWS: u16 = 5;
 const MEMORY_S: f32 = (60 * MINUTE_S) as f32;
 const SHARE_LIMIT_MIN: f32 = 0.05;
+/// The window in which an incident begins is learned if no more of its rows are marked.
+const STRAY_PERCENT_MAX: u8 = 5;
 const ODDS_FACTOR: f32 = 10.0;
 /// An input is ordered if it rises, or falls, in a smaller share of its rows.
 const ORDERED_BELOW: f32 = 0.05;
@@ -13,6 +15,25 @@ const ORDERED_BELOW: f32 = 0.05;
 const REPEATS_MAX: f32 = 0.4;
 const LN_3: f32 = 1.098_612_3;
 const LN_50: f32 = 3.912_023;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sign {
+    Negative,
+    Zero,
+    Positive,
+}
+
+impl Sign {
+    pub fn new(number: f64) -> Self {
+        if number < 0.0 {
+            Self::Negative
+        } else if number > 0.0 {
+            Self::Positive
+        } else {
+            Self::Zero
+        }
+    }
+}
 
 /// The counts of one input in one window, which has at most 200 rows.
 #[derive(Debug, Clone, Copy, Default)]
@@ -23,8 +44,8 @@ pub(super) struct Window {
     pub rises: u8,
     pub falls: u8,
     pub null_runs: u8,
-    pub has_negative: bool,
-    pub has_positive: bool,
+    /// Indexed by [`Sign`].
+    pub signs: [u8; 3],
     pub magnitudes: u8,
     /// The logarithms of the magnitudes.
     pub logarithm: Moments,
@@ -60,8 +81,8 @@ impl Moments {
 pub(super) struct Baseline {
     windows: u16,
     windows_with_magnitudes: u16,
-    has_negative: bool,
-    has_positive: bool,
+    /// The most rows of each [`Sign`] that a window has had, in percent and rounded up.
+    sign_percent_max: [u8; 3],
     logarithm: Moments,
     /// Each mark's share of a window.
     shares: [Moments; 5],
@@ -88,8 +109,10 @@ impl Baseline {
         self.rises += weight * (window.share(window.rises) - self.rises);
         self.falls += weight * (window.share(window.falls) - self.falls);
         self.null_runs += weight * (window.share(window.null_runs) - self.null_runs);
-        self.has_negative |= window.has_negative;
-        self.has_positive |= window.has_positive;
+        for (percent_max, rows) in self.sign_percent_max.iter_mut().zip(window.signs) {
+            let percent = (100 * u16::from(rows)).div_ceil(u16::from(window.rows));
+            *percent_max = u8::max(*percent_max, percent as u8);
+        }
         if window.magnitudes > 0 {
             self.windows_with_magnitudes = self.windows_with_magnitudes.saturating_add(1);
             self.logarithm.mix(window.logarithm, weight_of(self.windows_with_magnitudes));
@@ -113,21 +136,37 @@ impl Baseline {
         } else if logarithm > mean {
             (!self.is_ordered() || logarithm > mean.max(0.0) + LN_50).then_some(Mark::High)
         } else {
-            (!self.is_ordered() && !self.has_negative).then_some(Mark::Low)
+            (!self.is_ordered() && !self.has_had(Sign::Negative)).then_some(Mark::Low)
         }
     }
 
-    /// The mark of a number with a sign that the input has never had. An input that drifts through 0, such as a
-    /// temperature, has small magnitudes at first.
+    fn has_had(&self, sign: Sign) -> bool {
+        self.sign_percent_max[sign as usize] > 0
+    }
+
+    fn is_usual(&self, sign: Sign) -> bool {
+        self.sign_percent_max[sign as usize] > STRAY_PERCENT_MAX
+    }
+
+    /// The mark of a number other than 0 whose sign is not usual. An input that drifts through 0, such as a
+    /// temperature, has small magnitudes at first, or zeros if it is rounded.
     pub fn mark_of_sign(&self, number: f64, logarithm: f32) -> Option<Mark> {
         let Moments { mean, variance } = self.logarithm;
-        if self.windows_with_magnitudes == 0 || self.is_ordered() || logarithm < mean - variance.sqrt() {
-            None
-        } else if number < 0.0 {
-            (!self.has_negative).then_some(Mark::Low)
-        } else {
-            (!self.has_positive).then_some(Mark::High)
+        let sign = Sign::new(number);
+        let reaches_zero = self.is_usual(Sign::Zero);
+        let is_sentinel = number == -1.0 && !reaches_zero;
+        let is_small = logarithm < mean - variance.sqrt() && !is_sentinel;
+        let is_known = self.is_usual(sign) || (reaches_zero && self.has_had(sign));
+        if self.windows_with_magnitudes == 0 || self.is_ordered() || is_small || is_known {
+            return None;
         }
+        Some(if sign == Sign::Negative { Mark::Low } else { Mark::High })
+    }
+
+    /// A 0 often stands for a missing value. In an input that repeats, such as a flag, it is just another value.
+    pub fn mark_of_zero(&self) -> Option<Mark> {
+        let is_varied = !self.is_ordered() && self.shares[Mark::Stuck as usize].mean < REPEATS_MAX;
+        (self.windows_with_magnitudes > 0 && is_varied && !self.is_usual(Sign::Zero)).then_some(Mark::Low)
     }
 
     /// The number of the window's rows with this mark beyond its limit. A usual run of nulls counts as one row.

@@ -2,7 +2,7 @@
 
 use std::mem::{discriminant, replace, take};
 
-use super::baseline::{Baseline, Moments, Window};
+use super::baseline::{Baseline, Moments, Sign, Window};
 use super::{DAY_S, Finding, LEARNED_AFTER_S, MARKS, MINUTE_S, Mark, Value};
 
 /// This many windows in a row start a finding, or end it.
@@ -108,19 +108,22 @@ impl InputWatch {
             Value::Number(number) if number.is_infinite() => Some(Mark::High),
             Value::Number(number) if number != 0.0 => {
                 let logarithm = libm::log(number.abs()) as f32;
-                window.has_negative |= number < 0.0;
-                window.has_positive |= number > 0.0;
+                window.signs[Sign::new(number) as usize] += 1;
                 window.magnitudes += 1;
                 let weight = 1.0 / f32::from(window.magnitudes);
                 window.logarithm.mix(Moments { mean: logarithm, variance: 0.0 }, weight);
                 self.baseline.mark_of_sign(number, logarithm).or_else(|| self.baseline.mark_of(logarithm))
+            }
+            Value::Number(_) => {
+                window.signs[Sign::Zero as usize] += 1;
+                self.baseline.mark_of_zero()
             }
             Value::Text(hash) | Value::Category(hash) => {
                 let categories = self.categories.get_or_insert_default();
                 let is_new = categories.add(hash, matches!(value, Value::Category(_)));
                 (is_new && (categories.are_declared || !self.baseline.is_ordered())).then_some(Mark::New)
             }
-            Value::Number(_) | Value::Other => None,
+            Value::Other => None,
         };
         if let Some(mark) = mark {
             window.marked[mark as usize] += 1;

@@ -168,7 +168,20 @@ fn incidents_are_found_within_four_windows() {
         |rng, _| Value::Number(if uniform(rng) < 0.5 { -99.0 } else { lognormal(rng, 0.2) });
     let mostly_one: Source = |rng, _| category(f64::from(uniform(rng) < 0.04));
     let early_rows: Source = |rng, _| if uniform(rng) < 0.01 { text(9.0) } else { category(zipf(rng, 3.0)) };
-    let incidents: [(Source, Source, Mark, u32); 15] = [
+    let rating: Source = |rng, _| Value::Number(3.0 + uniform(rng));
+    let incidents: [(Source, Source, Mark, u32); 17] = [
+        (
+            rating,
+            |rng, _| Value::Number(if uniform(rng) < 0.5 { -1.0 } else { 3.0 + uniform(rng) }),
+            Mark::Low,
+            98,
+        ),
+        (
+            amount,
+            |rng, at| if uniform(rng) < 0.5 { Value::Number(0.0) } else { amount(rng, at) },
+            Mark::Low,
+            98,
+        ),
         (age, negative, Mark::Low, 98),
         (negative, age, Mark::High, 98),
         (age, sentinels, Mark::Low, 98),
@@ -203,6 +216,15 @@ fn incidents_are_found_within_four_windows() {
             assert!(found + 10 >= percent, "incident {number} at {per_minute} a minute: {found}%");
         }
     }
+}
+
+#[test]
+fn a_sign_that_flips_in_the_last_row_of_a_window_is_found() {
+    let age: Source = |rng, _| Value::Number(lognormal(rng, 0.2));
+    let mut simulation = Simulation::new(1, 20, 1);
+    simulation.run(0..HOUR_S - 3, &[age]);
+    simulation.run(HOUR_S - 3..HOUR_S + 5 * MINUTE_S, &[|rng, _| Value::Number(-lognormal(rng, 0.2))]);
+    assert_eq!(simulation.finding(), Some(Mark::Low));
 }
 
 #[test]
