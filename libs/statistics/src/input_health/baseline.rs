@@ -13,6 +13,8 @@ const ODDS_FACTOR: f32 = 10.0;
 const ORDERED_BELOW: f32 = 0.05;
 /// An input that repeats its value more often is never stuck.
 const REPEATS_MAX: f32 = 0.4;
+/// A number that repeats this often may be shared by many requests, as the weather of a few airports is.
+const SHARED_REPEATS_MIN: f32 = 0.25;
 const LN_3: f32 = 1.098_612_3;
 const LN_50: f32 = 3.912_023;
 
@@ -126,6 +128,12 @@ impl Baseline {
 
     pub fn can_be_stuck(&self) -> bool {
         self.windows >= LEARNING_WINDOWS && self.shares[Mark::Stuck as usize].mean < REPEATS_MAX
+    }
+
+    pub fn may_be_shared(&self) -> bool {
+        let present = 1.0 - self.shares[Mark::Null as usize].mean;
+        self.windows_with_magnitudes > 0
+            && self.shares[Mark::Stuck as usize].mean >= SHARED_REPEATS_MIN * present
     }
 
     /// The mark of a number whose magnitude has this logarithm.

@@ -10,6 +10,8 @@ const WINDOWS_IN_A_ROW: u8 = 3;
 const EXCESS_ROWS_MIN: f32 = 10.0;
 const WEEK_S: u32 = 7 * DAY_S;
 const ROUTINES_MAX: usize = 4;
+/// After this many findings in a week, a shared number's next ones are a routine.
+const SPELLS_MIN: usize = 2;
 /// A routine may start this much earlier or later, and last this much longer.
 const ROUTINE_MARGIN_S: u32 = 30 * MINUTE_S;
 
@@ -49,7 +51,7 @@ impl Categories {
     }
 }
 
-/// A finding that has ended, and may come back at the same time of day.
+/// A finding that has ended, and may come back.
 #[derive(Debug, Clone, Copy)]
 struct Routine {
     mark: Mark,
@@ -58,6 +60,10 @@ struct Routine {
 }
 
 impl Routine {
+    fn is_recent(&self, mark: Mark, since_s: u32) -> bool {
+        mark == self.mark && since_s.saturating_sub(self.since_s) < WEEK_S
+    }
+
     fn recurs_in(&self, mark: Mark, since_s: u32) -> bool {
         let later_s = since_s.saturating_sub(self.since_s) + ROUTINE_MARGIN_S;
         mark == self.mark
@@ -195,9 +201,7 @@ impl InputWatch {
                 largest(streak.excess).filter(|it| streak.excess[*it as usize] >= EXCESS_ROWS_MIN)
         {
             let since_s = take(streak).since_s;
-            let routines = self.routines.iter().filter(|routine| routine.recurs_in(mark, since_s));
-            let routine_ends = routines.map(|routine| since_s + routine.length_s + ROUTINE_MARGIN_S);
-            let withheld_until_s = routine_ends.max().unwrap_or(0);
+            let withheld_until_s = self.routine_end_s(mark, since_s).unwrap_or(0);
             self.finding = Some(Finding {
                 mark,
                 since_s,
@@ -206,6 +210,17 @@ impl InputWatch {
                 withheld_until_s,
             });
         }
+    }
+
+    /// The time until which a new finding is taken for a routine. A shared number has spells at any time of day, such
+    /// as fog, and each reaches many rows at once.
+    fn routine_end_s(&self, mark: Mark, since_s: u32) -> Option<u32> {
+        let recent = self.routines.iter().filter(|routine| routine.is_recent(mark, since_s));
+        let has_spells = self.baseline.may_be_shared() && recent.count() >= SPELLS_MIN;
+        let routines = self.routines.iter().filter(|routine| {
+            routine.recurs_in(mark, since_s) || (has_spells && routine.is_recent(mark, since_s))
+        });
+        routines.map(|routine| since_s + routine.length_s + ROUTINE_MARGIN_S).max()
     }
 
     /// `unusual` is the mark that makes the window unusual. Nothing is learned.

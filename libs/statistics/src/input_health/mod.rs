@@ -51,7 +51,7 @@ pub struct Finding {
     pub marked: u8,
     /// All rows of that window.
     pub rows: u8,
-    /// Until this time, the finding is taken for a daily routine.
+    /// Until this time, the finding is taken for a routine.
     pub withheld_until_s: u32,
 }
 

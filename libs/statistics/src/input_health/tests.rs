@@ -249,6 +249,24 @@ fn an_incident_that_comes_back_within_minutes_is_no_routine() {
 }
 
 #[test]
+fn spells_of_a_shared_number_show_twice_and_when_they_last_longer() {
+    let pressure: Source = |rng, _| Value::Number(1_010.0 + (3.0 * uniform(rng)).ceil());
+    let null: Source = |_, _| Value::Null;
+    for (healthy, expected) in [(pressure, [1, 1, 0, 1]), (amount as Source, [1, 1, 1, 1])] {
+        let mut simulation = Simulation::new(1, 20, 1);
+        let mut counts = Vec::new();
+        for (number, minutes) in (0..).zip([20, 20, 40, 90]) {
+            let start_s = (3 * number + 1) * HOUR_S;
+            let end_s = start_s + minutes * MINUTE_S;
+            simulation.run(start_s - HOUR_S..start_s, &[healthy]);
+            counts.push(simulation.run(start_s..end_s, &[null]).len());
+            simulation.run(end_s..start_s + 2 * HOUR_S, &[healthy]);
+        }
+        assert_eq!(counts, expected);
+    }
+}
+
+#[test]
 fn a_lasting_change_is_learned_after_a_day_and_its_repair_is_a_change_too() {
     let mut simulation = Simulation::new(1, 20, 1);
     simulation.run(0..HOUR_S, &[amount]);
