@@ -247,6 +247,15 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
             answered, _ = self.answers(files, "--keep", "x", "--csv", f"quotes={quotes}")
             self.assertEqual([row[0] for row in answered], list(expected))
 
+    def test_two_stray_quotes_hide_no_rows_without_numbers_or_in_neighbouring_lines(self):
+        for text, lines in [
+            ('x,note\n?,"big sale\n?,ok\n?,tv 40"\n?,ok\n', "lines 2 to 4"),
+            ('x,note\n1,"big sale\n2,tv 40"\n3,ok\n4,ok\n', "lines 2 to 3"),
+        ]:
+            with self.subTest(text):
+                self.assertIn(f"{lines} look like rows", self.answers({"1.csv": text}, code=2)[1])
+                self.assertEqual(len(self.answers({"1.csv": text}, "--keep", "note", "--csv", "quotes=no")[0]), 4)
+
 
 class Choosing(unittest.TestCase):
     def test_folders_with_partitions_conditions_and_queries(self):

@@ -2,7 +2,7 @@
 //! quote and never closes it would swallow all values up to the next quote, so reading stops with an error
 //! that names the line.
 
-use memchr::{memchr, memchr_iter, memchr2};
+use memchr::{memchr, memchr_iter, memchr2, memmem};
 
 use super::dialect::{CsvColumn, CsvDialect};
 use crate::typing::{ColumnType, is_missing, is_missing_number};
@@ -91,7 +91,8 @@ pub(super) fn has_lone_quotes(lines: &str, delimiter: u8) -> bool {
 }
 
 /// Whether a record of several lines is really several rows, between two stray quotes. Each line must be a complete row.
-/// Prose can have the right number of commas by chance, so there must be numbers in their columns too, or tabs.
+/// Prose can have the right number of commas by chance, so there must be more evidence: numbers in their columns, tabs,
+/// or no space after any delimiter.
 pub(super) fn joins_rows(record: &[u8], dialect: &CsvDialect) -> bool {
     let is_numeric = |column: &CsvColumn| matches!(column.kind, ColumnType::Integer | ColumnType::Number);
     let fits = |cell: &str, column: &CsvColumn| {
@@ -102,7 +103,7 @@ pub(super) fn joins_rows(record: &[u8], dialect: &CsvDialect) -> bool {
     };
 
     let width = dialect.columns.len();
-    let mut row_count = 0_usize;
+    let mut first_cells: Vec<&[u8]> = Vec::new();
     for line in record.split(|byte| matches!(byte, b'\n' | b'\r')).filter(|line| !line.is_empty()) {
         if memchr_iter(dialect.delimiter, line).count() + 1 != width {
             return false;
@@ -115,12 +116,24 @@ pub(super) fn joins_rows(record: &[u8], dialect: &CsvDialect) -> bool {
         {
             return false;
         }
-        row_count += 1;
+        first_cells.extend(line.split(|byte| *byte == dialect.delimiter).next());
     }
 
-    // A single delimiter is no evidence, as in an address whose second line is `12, Main Street`.
-    let enclosed_delimiters = row_count.saturating_sub(1) * width.saturating_sub(1);
-    enclosed_delimiters > 1 && (dialect.delimiter == b'\t' || dialect.columns.iter().any(is_numeric))
+    // With more quotes, the delimiters may be inside other values, such as `"4,5"`.
+    let is_unlike_prose =
+        memchr_iter(b'"', record).count() == 2 && memmem::find(record, &[dialect.delimiter, b' ']).is_none();
+    let enclosed_delimiters = first_cells.len().saturating_sub(1) * width.saturating_sub(1);
+    match enclosed_delimiters {
+        0 => false,
+        // A single delimiter is weak evidence, as in an address whose second line is `12, Main Street`.
+        1 => is_unlike_prose && are_similar_ids(&first_cells),
+        _ => is_unlike_prose || dialect.delimiter == b'\t' || dialect.columns.iter().any(is_numeric),
+    }
+}
+
+/// Whether all cells have the same length and a digit, as `a17` and `a18` do.
+fn are_similar_ids(cells: &[&[u8]]) -> bool {
+    cells.iter().all(|cell| cell.len() == cells[0].len() && cell.iter().any(u8::is_ascii_digit))
 }
 
 #[cfg(test)]
@@ -136,6 +149,20 @@ mod tests {
             ("1,\"Ann Lee\n12, Main Street\"\n", false),
             ("1,\"Ann Lee\nMain Street, 12\nAustin, TX\"\n", false),
             ("1,\"id,text\n2,a\n3,b\"\n", false),
+        ] {
+            assert_eq!(joins_rows(record.as_bytes(), &dialect), expected, "{record}");
+        }
+    }
+
+    #[test]
+    fn rows_of_strings_are_distinguished_from_prose() {
+        let dialect =
+            CsvDialect::new("id,text\na1,good\na2,bad\n", &[], &CsvFormatOptions::default()).unwrap();
+        for (record, expected) in [
+            ("ann,\"big sale\nbob,ok\neve,tv 40\"\n", true),
+            ("a1,\"big sale\na2,tv 40\"\n", true),
+            ("a1,\"Dear Ann\nwell, yes\nthanks, Bob\"\n", false),
+            ("a1,\"Price\nabout 1,500\"\n", false),
         ] {
             assert_eq!(joins_rows(record.as_bytes(), &dialect), expected, "{record}");
         }
