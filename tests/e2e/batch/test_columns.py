@@ -195,6 +195,8 @@ class WhatIsNotSeenIsAsked(unittest.TestCase):
         for content, question, said, expected in [
             ("town;fee\nA;12.500\nB;950\n", "column 'fee': is 12.500 a number with a fraction, or 12500?", "decimal=,", [12500, 950]),
             ("town;fee\nA;12.500\nB;950\n", "--csv decimal=. or --csv decimal=, sets the decimal mark", "decimal=.", [12.5, 950]),
+            ("town;fee\nA;52,000\nB;61,500\n", "is 52,000 a number with a fraction, or 52000?", "decimal=.", [52000, 61500]),
+            ("town;fee\nA;52,000\nB;61,500\n", "is 52,000 a number with a fraction, or 52000?", "decimal=,", [52, 61.5]),
             ("A,5,7\nB,6,8\n", "use --csv names=yes or --csv names=no", "names=no", [5, 6]),
         ]:
             feed = ["--map", "column_2=fee"] if "names" in said else []

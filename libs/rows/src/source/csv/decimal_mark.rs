@@ -77,9 +77,6 @@ impl MarkEvidence {
             only(file_marks)
         } else if is_plain_csv {
             Some(Point)
-        } else if delimiter == Some(b';') && ambiguous_mark == Some(Comma) {
-            // Files use semicolons between values when the numbers contain commas.
-            Some(Comma)
         } else {
             None
         };
@@ -112,7 +109,8 @@ mod tests {
             (&["1,234", "0.125"][..], &["1,5"][..], b'\t', Some(Point)),
             (&["1,234", "a"], &[], b'\t', None),
             (&["1,5"], &["0.5"], b'\t', Some(Comma)),
-            (&["1,234"], &[], b';', Some(Comma)),
+            (&["1,234"], &[], b';', None),
+            (&["1,234"], &["0,5"], b';', Some(Comma)),
             (&["1,234", "950"], &[], b';', None),
             (&["1.234"], &[], b';', None),
             (&["1.234", "950"], &["0,5"], b';', Some(Comma)),

@@ -356,14 +356,13 @@ impl Case {
             && matches!(style.header, Header::Counted | Header::Years)
             && (columns[0].is_integer() || columns[0].is_ambiguous());
 
-        // A column that shows no decimal mark uses the mark of the other columns, or the one that goes with the
-        // delimiter.
+        // A column that shows no decimal mark uses the mark of the other columns, or the point of a plain CSV
+        // file.
         let proven = self.proven_marks();
         let breaks_convention =
             columns.iter().filter(|column| column.is_ambiguous()).any(|column| match proven[..] {
                 [mark] => column.mark != Some(mark),
                 [] if style.delimiter == ',' || is_single_column => column.mark != Some('.'),
-                [] => style.delimiter == ';' && column.mark == Some('.') && column.is_integer(),
                 _ => false,
             });
 
