@@ -3,7 +3,7 @@
 //!
 //! A run's plan divides its input into parts. A run has a generated id, and may also have a `run_id` from its caller.
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use starling_domain::resources::{DETAILS_FOR_STARTS_MAX, DetailUpdate};
 use starling_domain::{LogIndex, Resource, ResourceCommand};
 use starling_resources::document::spec_of;
@@ -20,6 +20,10 @@ use super::{Job, Write, cron};
 const START_GUARD: &str = ".runs";
 /// The same limit as in Airflow.
 const RUN_ID_CHARACTERS_MAX: usize = 250;
+/// A run for a time within this period is not a backfill, because orchestrators often name the day that has ended.
+const RECENT_PERIOD: SignedDuration = SignedDuration::from_hours(24);
+const UNDATED_INPUT_REFUSAL: &str = "would write today's rows under an earlier date; put a placeholder such as {date} \
+    in `from`, `query` or `where`, run it without `for`, or score that date's rows with `starling run`";
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RunRequest<'a> {
@@ -74,7 +78,7 @@ pub fn decide(
 
     if existing.is_none()
         && wanted.is_dated
-        && let Some(reason) = backfill_refusal(resource, job, &runs, &wanted)
+        && let Some(reason) = backfill_refusal(resource, job, &runs, &wanted, now)
     {
         return Err(StartError::Conflict(format!("{key} {reason}")));
     }
@@ -200,23 +204,40 @@ fn backfill_refusal(
     job: &Job,
     runs: &[StoredRun],
     wanted: &Run,
+    now: Timestamp,
 ) -> Option<&'static str> {
+    let is_input_undated = !input_texts(job).any(|text| has_placeholder(job, text));
+    if is_input_undated && writes_past_date(job, wanted, now) {
+        return Some(UNDATED_INPUT_REFUSAL);
+    }
+
     // A run for a time in the future, such as a mistyped year, blocks nothing.
     let later = runs.iter().map(|stored| &stored.run).filter(|run| run.at <= wanted.asked).rfind(|run| {
         run.state == RunStage::Done && run.revision == resource.revision.get() && run.at > wanted.at
     })?;
     let differs = |text: &String| job.fill(text, later) != job.fill(text, wanted);
     if differs(&job.to) {
-        (!input_texts(job).any(|text| has_placeholder(job, text))).then_some(
-            "has run for a later date, and would write today's rows under the earlier one; put a placeholder such as \
-             {date} in `from`, `query` or `where`, or score that date's rows with `starling run`",
-        )
+        is_input_undated.then_some(UNDATED_INPUT_REFUSAL)
     } else {
         (job.write == Some(Write::Replace) && input_texts(job).any(differs)).then_some(
             "would replace the output of a later date; put a partition such as dt={date} at the end of `to`, or score \
              the earlier date with `starling run`",
         )
     }
+}
+
+/// Whether the output or the logged rows would get a date that is neither recent nor the last one of the schedule.
+fn writes_past_date(job: &Job, wanted: &Run, now: Timestamp) -> bool {
+    let recent = now.checked_sub(RECENT_PERIOD).unwrap_or(now);
+    if wanted.at >= format_time(recent) {
+        return false;
+    }
+
+    let logged_date = if job.event_time.is_some() { "{date}" } else { "" };
+    let dated_texts = |run: &Run| [job.fill(&job.to, run), job.fill(logged_date, run)];
+    let scheduled = cron::due(job, Timestamp::default(), now).latest;
+    let mut current = [recent].into_iter().chain(scheduled);
+    current.all(|at| dated_texts(&Run { at: format_time(at), ..Run::default() }) != dated_texts(wanted))
 }
 
 /// Warns if the requested date has no effect on what the job reads, or on which output it replaces.

@@ -28,7 +28,8 @@ FORMATS = ["csv", "ndjson", "parquet"]
 # The two lengths have no common factor, so consecutive seeds go through all pairs.
 SOURCES = [*FORMATS, "delta", "postgres"]
 DESTINATIONS = ["file", "folder", "delta", "postgres", "folder partition", "delta partition", "postgres partition"]
-DATES = ["2026-12-01", "2026-12-02"]
+# The sources have no placeholder, so a job refuses past dates.
+DATES = ["2086-12-01", "2086-12-02"]
 # The model copies its INT32 input `x` to `score`, so these values make a row bad. Only text files can have the words.
 BAD_VALUES = [2**40, "many", tables.TORN]
 # More than one batch of any reader.

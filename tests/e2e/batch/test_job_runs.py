@@ -8,6 +8,7 @@ import sys
 import tempfile
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from unittest import mock
 from urllib.parse import quote
@@ -168,22 +169,29 @@ class JobRuns(JobTest):
         )
         self.assertNotIn("2026-12-28", self.node.attempt("status").stdout)
 
-    def test_a_job_that_has_the_date_on_one_side_only_does_not_go_back_in_time(self):
+    def test_a_job_that_replaces_an_output_without_a_date_does_not_go_back_in_time(self):
         self.write("2086-01-01")
         self.addCleanup(shutil.rmtree, self.lake / "in/2086-01-01")
-        fixed = {"from": f"{self.lake}/in/2026-12-27/"}
-        for job, spec, refusal in [
-            ("latest", {"to": f"{self.lake}/latest/"}, "would replace the output of a later date"),
-            ("snapshot", {"to": f"{self.lake}/snapshot/{{date}}/", **fixed}, "today's rows under the earlier one"),
-        ]:
-            with self.subTest(job):
-                self.declare(job, write="replace", **spec)
-                for day in ("2086-01-01", "2026-12-26", "2026-12-27", "2026-12-27"):
-                    self.node.run("job", "run", job, "--for", day, "--wait")
-                status, answer = self.start(job, **{"for": "2026-12-26"})
-                self.assertEqual((status, refusal in answer["error"]), (409, True), answer)
-                self.declare(job, write="replace", to=f"{self.lake}/{job}-dated/{{date}}/")
-                self.node.run("job", "run", job, "--for", "2026-12-26", "--wait")
+        self.declare("latest", write="replace")
+        for day in ("2086-01-01", "2026-12-26", "2026-12-27", "2026-12-27"):
+            self.node.run("job", "run", "latest", "--for", day, "--wait")
+        status, answer = self.start("latest", **{"for": "2026-12-26"})
+        self.assertEqual((status, "would replace the output of a later date" in answer["error"]), (409, True), answer)
+        self.declare("latest", write="replace", to=f"{self.lake}/latest-dated/{{date}}/")
+        self.node.run("job", "run", "latest", "--for", "2026-12-26", "--wait")
+
+    def test_an_input_without_a_date_is_not_written_under_a_past_one(self):
+        spec = {"from": f"{self.lake}/in/2026-12-26/", "to": f"{self.lake}/snapshot/{{date}}/", "write": "replace"}
+        self.declare("snapshot", **spec)
+        status, answer = self.start("snapshot", **{"for": "2026-12-26"})
+        self.assertEqual((status, "today's rows under an earlier date" in str(answer)), (409, True), answer)
+
+        now = datetime.now(UTC)
+        self.node.run("job", "run", "snapshot", "--for", f"{now - timedelta(hours=23):%FT%TZ}", "--wait")
+        self.node.run("job", "run", "snapshot", "--wait")
+        self.assertEqual(self.start("snapshot", **{"for": f"{now - timedelta(days=1):%F}"})[0], 409)
+        self.declare("snapshot", **spec, where="day = '{date}'")
+        self.node.run("job", "run", "snapshot", "--for", "2026-12-26", "--wait")
 
     def test_a_waiting_run_is_cancelled_and_bad_requests_start_nothing(self):
         self.declare("stuck", to="/not/a/place/", write="replace")
@@ -279,7 +287,7 @@ class BadRows(JobTest):
         }.items():
             with self.subTest(job):
                 self.declare(job, maxErrors=4, keep=[], **{"from": source}, **to)
-                done = self.node.attempt("job", "run", job, "--for", "2026-12-26", "--wait")
+                done = self.node.attempt("job", "run", job, "--wait")
                 [run] = self.get(f"{job}/runs")[1]["runs"]
                 self.assertEqual((run["state"], run["badRows"], run["firstBadRows"]), ("done", 4, first))
                 place = run["badRowsAt"]

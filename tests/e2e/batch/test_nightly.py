@@ -308,8 +308,8 @@ class Dates(unittest.TestCase):
         node.serve("offset", "v1", sum_of("a"))
         spec = {"model": "offset", "from": write("one.csv", "a\n1\n"), "write": "replace", "timeZone": "Europe/Berlin"}
         for offset, moved, day in [
-            ("-1d", relativedelta(days=-1), "2027-01-01"),
-            ("-1mo", relativedelta(months=-1), "2026-03-31"),
+            ("-1d", relativedelta(days=-1), "2087-01-01"),
+            ("-1mo", relativedelta(months=-1), "2086-03-31"),
         ]:
             to = f"{lake}/offset/year={{year}}/month={{month}}/day={{day}}/"
             node.apply("Job", "offset", spec | {"to": to, "timeOffset": offset})

@@ -329,8 +329,8 @@ class RecordTest(unittest.TestCase):
 
     @pytest.mark.long
     def test_a_backfill_has_its_job_its_run_and_its_version(self):
-        (self.lake / "in.csv").write_text("amount,age\n4711.5,1\n")
-        job = {"model": "fraud", "from": self.lake / "in.csv", "to": f"{self.lake}/out/{{date}}/", "capture": True}
+        (self.lake / "2025-03-01.csv").write_text("amount,age\n4711.5,1\n")
+        job = {"model": "fraud", "from": self.lake / "{date}.csv", "to": f"{self.lake}/out/{{date}}/", "capture": True}
         self.node.apply("Job", "nightly", job | {"schedule": "0 3 1 1 *", "eventTime": "scheduled", "write": "replace"})
         self.node.run("job", "run", "nightly", "--for", "2025-03-01", "--run-id", "march", "--wait")
         search = ["explain", "--model", "fraud", "--where", "inputs.amount > 4000"]

@@ -59,7 +59,7 @@ class Reading(unittest.TestCase):
 
     def test_a_job_has_the_cause_and_the_path_of_its_bad_rows_but_no_value(self):
         self.job("dated", to=f"{folder}/out/dt={{date}}/", partitionBy=["dt"], maxErrors=5)
-        node.run("job", "run", "dated", "--for", "2026-12-01", "--run-id", "first-of-december", "--wait")
+        node.run("job", "run", "dated", "--for", "2086-12-01", "--run-id", "first-of-december", "--wait")
         token = node.run("token", "create", "reader", "--role", "viewer").strip()
         page = self.visit("jobs/dated", extra_http_headers={"Authorization": f"Bearer {token}"}, **PHONE)
         expect(page.locator(".notes")).to_contain_text("line 3, column 'tenure': the value does not fit")
@@ -67,13 +67,13 @@ class Reading(unittest.TestCase):
         self.assertTrue(list((folder / "out/_bad_rows").iterdir()))
         self.assertNotIn("twelve", page.content())
         expect(page.get_by_role("columnheader", name="Not scored")).to_be_in_viewport(ratio=1)
-        expect(page.locator("tbody th")).to_contain_text(re.compile(r"for 2026-12-01\d{8}T\d{6}Zfirst-of-december"))
+        expect(page.locator("tbody th")).to_contain_text(re.compile(r"for 2086-12-01\d{8}T\d{6}Zfirst-of-december"))
         looks.screenshot(page, "job")
 
     def test_a_backfill_has_dates_and_no_starts_while_it_waits(self):
         self.job("backfill", to=f"{folder}/days/{{date}}/", maxErrors=5)
         self.addCleanup(node.run, "delete", "job", "backfill")
-        days = [f"2026-11-{day:02}" for day in range(1, 11)]
+        days = [f"2086-11-{day:02}" for day in range(1, 11)]
         for day in days:
             node.post("/v1/jobs/backfill/runs", {"for": day})
         page = self.visit("jobs/backfill")
