@@ -34,7 +34,7 @@ pub(super) async fn find(
     }
 
     let condition = condition(which)?;
-    let SearchResult { is_recorded, missing, requests, with_lost_key } =
+    let SearchResult { is_recorded, missing, requests, with_lost_key, unsearched_jobs } =
         find_rows(&tables, &rows, &condition).await?;
     let count = requests.len() as u64;
     let matched =
@@ -53,7 +53,8 @@ pub(super) async fn find(
         };
     let requests = requests.into_iter().map(matched).collect();
 
-    let found = MatchedDecisions { is_recorded, missing, requests, ids: condition.ids(), with_lost_key };
+    let ids = condition.ids();
+    let found = MatchedDecisions { is_recorded, missing, requests, ids, with_lost_key, unsearched_jobs };
     std::fs::write(out, serde_json::to_vec(&found).map_err(std::io::Error::from)?)?;
     Ok(count)
 }

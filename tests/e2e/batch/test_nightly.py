@@ -276,6 +276,22 @@ class PassThrough(unittest.TestCase):
             node.run("forget", "late", "--where", f"kept.person = {person}")
         self.assertEqual(node.query("SELECT count(*) AS n FROM late"), [{"n": 39_998}])
 
+    def test_forget_fails_while_a_run_has_rows_without_the_field(self):
+        self.logged("lacking", write("lacking.csv", "id,a\n7,0.5\n8,0.5\n"), keep=["id"])
+        # A later run has the field, although not in every row.
+        self.logged("lacking", write("complete.csv", "id,person,a\n1,7,0.5\n2,8,0.5\n3,,0.5\n"), keep=["id"])
+        done = node.attempt("forget", "lacking", "--where", "kept.person = 7")
+        self.assertEqual(done.returncode, 3, done.stdout)
+        self.assertRegex(" ".join(done.stderr.split()), r"1 rows are gone, but.*principal IN \('job:lacking'\)")
+
+        node.run("forget", "lacking", "--where", "(kept.person = 7) AND principal NOT IN ('job:lacking')")
+        node.run("forget", "lacking", "--where", "kept.person = 7 OR kept.id = 7")
+        self.assertEqual(sorted(row["id"] for row in node.query("SELECT kept.id AS id FROM lacking")), [2, 3, 8])
+        node.run("forget", "lacking", "--where", "kept.id = 8")
+        node.run("forget", "lacking", "--where", "kept.person = 8")
+        node.run("forget", "lacking", "--where", "kept.person = 8 OR principal IN ('job:lacking')")
+        self.assertEqual(node.query("SELECT count(*) AS n FROM lacking"), [{"n": 0}])
+
     def test_dropped_and_hashed_fields_stay_hidden_and_missing_ones_are_named(self):
         source = write("hidden.ndjson", json.dumps({"a": 1, "person": "ann", "region": "eu", "tags": [1]}))
         settings = {"capture": {"drop": ["region"], "hash": ["person"]}}

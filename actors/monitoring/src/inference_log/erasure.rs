@@ -3,7 +3,7 @@
 //! of a node that is unreachable or leaving, so rows are erased from them instead. The journal buffers entries on disk
 //! until they are written to the tables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
 use std::{fs, io};
@@ -182,7 +182,9 @@ impl InferenceLog {
         }
 
         if problems.is_empty() {
-            return lost_key_error(&counts, &matched.with_lost_key).map_or(Ok(counts), Err);
+            let unsearched = lost_key_error(&counts, &matched.with_lost_key)
+                .or_else(|| unsearched_jobs_error(&counts, &matched.unsearched_jobs));
+            return unsearched.map_or(Ok(counts), Err);
         }
 
         Err(incomplete_error(&counts, problems))
@@ -207,6 +209,19 @@ fn lost_key_error(counts: &ErasedCounts, unsearched: &[(u64, i64, i64)]) -> Opti
     Some(InferenceLogError::Failed(format!(
         "{} rows are gone, but up to {rows} cannot be searched, because their hashes are from a key that the restored \
          backup lacks; erase all rows of their period with --where \"time BETWEEN '{first}' AND '{last}'\"",
+        counts.get(&Store::Predictions).copied().unwrap_or_default(),
+    )))
+}
+
+fn unsearched_jobs_error(counts: &ErasedCounts, principals: &BTreeSet<String>) -> Option<InferenceLogError> {
+    if principals.is_empty() {
+        return None;
+    }
+    let principals = Vec::from_iter(principals.iter().map(|principal| format!("'{principal}'"))).join(", ");
+    Some(InferenceLogError::Failed(format!(
+        "{} rows are gone, but a job has logged rows without the fields of the condition; add a field that they have \
+         with OR, erase all its rows with --where \"principal IN ({principals})\", or keep them with --where \
+         \"(CONDITION) AND principal NOT IN ({principals})\"",
         counts.get(&Store::Predictions).copied().unwrap_or_default(),
     )))
 }

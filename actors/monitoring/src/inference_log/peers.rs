@@ -171,10 +171,16 @@ impl PeerRecord for PeerRecordService {
     ) -> Result<Response<Self::FindHereStream>, Status> {
         let record = self.record()?;
         let FindHereRequest { model, condition } = request.into_inner();
-        let MatchedDecisions { is_recorded, missing, requests, .. } = record.find(&model, condition).await?;
+        let MatchedDecisions { is_recorded, missing, requests, ids: _, with_lost_key, unsearched_jobs } =
+            record.find(&model, condition).await?;
         // The first message describes the search as a whole. The matching requests follow in chunks.
-        let first =
-            FindHereResponse { is_recorded, missing: missing.into_iter().collect(), ..response_with(&[]) };
+        let first = FindHereResponse {
+            is_recorded,
+            missing: missing.into_iter().collect(),
+            with_lost_key: json(&with_lost_key),
+            unsearched_jobs: unsearched_jobs.into_iter().collect(),
+            ..response_with(&[])
+        };
         let requests = Vec::from_iter(requests);
         let parts =
             Vec::from_iter([first].into_iter().chain(requests.chunks(DECISIONS_AT_ONCE).map(response_with)));
@@ -280,6 +286,11 @@ pub(super) async fn find(
         while let Some(part) = parts.message().await? {
             found.is_recorded |= part.is_recorded;
             found.missing.extend(part.missing);
+            found.unsearched_jobs.extend(part.unsearched_jobs);
+            if !part.with_lost_key.is_empty() {
+                let rows = serde_json::from_slice::<Vec<(u64, i64, i64)>>(&part.with_lost_key);
+                found.with_lost_key.extend(rows.map_err(|error| Status::internal(error.to_string()))?);
+            }
             let requests = serde_json::from_slice::<Vec<(String, MatchedRequest)>>(&part.requests);
             found.requests.extend(requests.map_err(|error| Status::internal(error.to_string()))?);
         }

@@ -236,6 +236,9 @@ pub struct MatchedDecisions {
     /// first and the last time. A row counts once for each of its copies.
     #[serde(default)]
     pub with_lost_key: Vec<(u64, i64, i64)>,
+    /// The principals of the jobs with a run that has no value in any compared field.
+    #[serde(default)]
+    pub unsearched_jobs: BTreeSet<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -263,6 +266,7 @@ impl MatchedDecisions {
     pub fn add(&mut self, other: Self) {
         self.requests.extend(other.requests);
         self.with_lost_key.extend(other.with_lost_key);
+        self.unsearched_jobs.extend(other.unsearched_jobs);
         // `ids` is derived from the condition, so one result's list is enough.
         if self.ids.is_empty() {
             self.ids = other.ids;

@@ -47,6 +47,10 @@ pub(super) struct TableCondition {
     pub lost_keys: Vec<String>,
     /// The parts of `sql` that test only request parameters, and therefore apply to all rows of a request.
     pub request_conditions: BTreeSet<String>,
+    /// The parts of `sql` that compare a pass-through field by `=` or IN.
+    pub kept_conditions: BTreeSet<String>,
+    /// The SQL of the inputs and pass-through fields that are compared by `=` or IN.
+    pub compared_columns: Vec<String>,
 }
 
 /// Parses a text that is one expression over the fields of the log.
@@ -106,7 +110,7 @@ impl RowCondition {
         self.with_parts(table, &BTreeMap::new())
     }
 
-    /// Like [`Self::for_table`], but `parts` maps some [`TableCondition::request_conditions`] to replacement SQL.
+    /// Like [`Self::for_table`], but `parts` maps some parts of the condition to replacement SQL.
     pub(super) fn with_parts(
         &self,
         table: &Schema,
@@ -174,8 +178,16 @@ impl RowCondition {
                     )
                 };
                 let all: Vec<String> = columns.iter().filter_map(column_condition).collect();
+                let sql = if all.is_empty() { "FALSE".to_owned() } else { format!("({})", all.join(" OR ")) };
 
-                Ok(if all.is_empty() { "FALSE".to_owned() } else { format!("({})", all.join(" OR ")) })
+                if counterpart_path(path).is_some() {
+                    predicate.compared_columns.extend(columns.iter().map(|column| column.sql.clone()));
+                }
+                if matches!(path, [parent, _] if parent.value == "kept") {
+                    predicate.kept_conditions.insert(sql.clone());
+                }
+
+                Ok(sql)
             }
             _ => {
                 let mut expr = expr.clone();

@@ -19,6 +19,7 @@ use super::condition::{RowCondition, TableCondition, refusal};
 use super::missing::parse_condition;
 use super::query::{context, files_table};
 use super::requests::{InferenceLogRows, fields_of};
+use super::reruns::JOB_ROWS_CONDITION;
 use super::table::InferenceLogTable;
 
 /// The parameters with the prediction ids of upstream calls begin with this.
@@ -35,6 +36,8 @@ pub struct SearchResult {
     /// For each table in which a compared column has hashes of an unknown key: the number of those rows, and the first
     /// and the last time.
     pub with_lost_key: Vec<(u64, i64, i64)>,
+    /// The principals of the jobs with a run that has no value in any compared field.
+    pub unsearched_jobs: BTreeSet<String>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -212,6 +215,23 @@ pub(super) async fn translated(
     condition.with_parts(schema, &parts)
 }
 
+/// Returns the principal and the id of each job run with a row for which the condition holds.
+async fn job_runs(rows: &DataFrame, condition: Expr) -> Result<BTreeSet<[String; 2]>, RowsError> {
+    let has_run = fields_of(rows.schema().inner(), "parameters").iter().any(|field| field.name() == "run");
+    let run = if has_run { get_field(ident("parameters"), "run") } else { lit("") };
+    let matching = rows.clone().filter(parse_condition(rows, JOB_ROWS_CONDITION)?.and(condition))?;
+
+    let mut runs = BTreeSet::new();
+    for batch in matching.select([ident("principal"), run.alias("run")])?.distinct()?.collect().await? {
+        let principals = cast(batch.column(0), &DataType::Utf8)?;
+        let ids = cast(batch.column(1), &DataType::Utf8)?;
+        for (principal, id) in principals.as_string::<i32>().iter().zip(ids.as_string::<i32>()) {
+            runs.insert([principal.unwrap_or_default().to_owned(), id.unwrap_or_default().to_owned()]);
+        }
+    }
+    Ok(runs)
+}
+
 impl SearchResult {
     /// Translates the condition for these rows, and notes the columns and hashes that it cannot search.
     async fn predicate(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<Expr, RowsError> {
@@ -237,6 +257,35 @@ impl SearchResult {
         }
 
         Ok(parse_condition(rows, &predicate.sql)?)
+    }
+
+    /// Notes the jobs whose input had none of the compared fields, because any of their rows may be about the person.
+    async fn add_unsearched_jobs(
+        &mut self,
+        rows: &DataFrame,
+        condition: &RowCondition,
+        predicate: &Expr,
+    ) -> Result<(), RowsError> {
+        let schema = rows.schema().inner();
+        let TableCondition { kept_conditions, compared_columns, .. } = condition.for_table(schema)?;
+        if kept_conditions.is_empty() {
+            return Ok(());
+        }
+
+        // Finds the runs with a row that would match if its pass-through fields had the wanted values.
+        let assumed = BTreeMap::from_iter(kept_conditions.into_iter().map(|part| (part, "TRUE".to_owned())));
+        let may_match = parse_condition(rows, &condition.with_parts(schema, &assumed)?.sql)?;
+        let mut runs = job_runs(rows, may_match.and(predicate.clone().is_not_true())).await?;
+
+        if !runs.is_empty() && !compared_columns.is_empty() {
+            let has_value = Vec::from_iter(compared_columns.iter().map(|sql| format!("({sql} IS NOT NULL)")));
+            let has_value = parse_condition(rows, &has_value.join(" OR "))?;
+            let searched = job_runs(rows, has_value).await?;
+            runs.retain(|run| !searched.contains(run));
+        }
+
+        self.unsearched_jobs.extend(runs.into_iter().map(|[principal, _]| principal));
+        Ok(())
     }
 
     async fn add_upstream_ids(&mut self, rows: &DataFrame, predicate: &Expr) -> Result<(), RowsError> {
@@ -266,6 +315,8 @@ impl SearchResult {
 
     async fn add(&mut self, rows: &DataFrame, condition: &RowCondition) -> Result<(), RowsError> {
         let predicate = self.predicate(rows, condition).await?;
+        self.add_unsearched_jobs(rows, condition, &predicate).await?;
+
         let columns = ["decision", "request_id", "time", "row"].map(ident).into_iter();
         let columns =
             Vec::from_iter(columns.chain([super::labels::or_null(rows, "item_key", DataType::Utf8)]));

@@ -93,7 +93,7 @@ Conditions of the form `NAME = VALUE` and `NAME IN (VALUE, …)`, also joined by
 AND and OR, match values that were logged as hashes or with another type too.
 
 Example: starling forget churn --where \"inputs.customer_id = 'c-17'\"";
-const NOT_SEARCHED_NOTE: &str = "not searched: versions and unfinished uploads that a bucket keeps, disks of removed nodes, the logs of nodes, outputs and quarantine files of jobs, exports and topics";
+const NOT_SEARCHED_NOTE: &str = "not searched: versions and unfinished uploads that a bucket keeps, disks of removed nodes, disk snapshots, the logs of nodes, outputs and quarantine files of jobs, exports and topics";
 
 /// Arguments of `starling forget`.
 #[derive(Debug, Args)]
