@@ -177,7 +177,7 @@ class SentValues(unittest.TestCase):
             self.assertNotIn("starling_sent", str(text))
         self.assertNotIn("starling_sent", node.run("describe", "model", "sent"))
 
-    def test_the_log_is_typed_and_has_originals_only_if_nothing_is_hidden(self):
+    def test_the_log_is_typed_and_has_the_originals_of_fields_that_are_not_hidden(self):
         for name, capture in ("open", {}), ("private", {"drop": ["total"]}):
             node.run("model", "push", name, folder / "sent")
             node.apply("Model", name, {"capture": capture})
@@ -186,7 +186,14 @@ class SentValues(unittest.TestCase):
         plain, other = logged("open", 2)
         self.assertEqual((plain["visits"], plain.get("starling_sent"), other["visits"]), (2, None, 3))
         self.assertEqual(json.loads(other["starling_sent"]), {"total": "$1,200", "visits": "3"})
-        self.assertNotRegex(str(logged("private", 2)), "starling_sent|1,200")
+        self.assertEqual(json.loads(logged("private", 2)[1]["starling_sent"]), {"visits": "3"})
+
+        node.apply("Model", "private", {"capture": {"drop": ["total"], "hash": ["address"]}})
+        row = {"address": {"floor": "2"}, "anything": {"total": "$1,200"}, "member": "yes"}
+        self.assertEqual(predict("private", row)[0], 200)
+        rows = logged("private", 3)
+        self.assertEqual(json.loads(rows[2]["starling_sent"]), {"member": "yes"})
+        self.assertNotIn("1,200", str(rows))
 
     @pytest.mark.long
     def test_required_fields_may_still_be_sent_as_columns(self):
@@ -209,7 +216,7 @@ class SentValues(unittest.TestCase):
     @pytest.mark.long
     def test_a_replay_gets_the_sent_values(self):
         node.run("model", "push", "replayed", folder / "sent")
-        node.apply("Model", "replayed", {"capture": {}})
+        node.apply("Model", "replayed", {"capture": {"drop": ["customer?"]}})
         for row in ACCEPTED:
             predict("replayed", row)
         logged("replayed", len(ACCEPTED))
@@ -276,7 +283,7 @@ class Explanations(unittest.TestCase):
         self.assertEqual(self.explain("smokers", {"age": "60", "smoker": "yes"}), [900, 900])
         node.apply("Model", "smokers", {"capture": {"drop": ["customer?"]}})
         self.assertEqual(self.explain("smokers", {"age": 60, "smoker": True}), [900, 900])
-        self.assertIn("another output", self.explain("smokers", {"age": 60, "smoker": "yes"}))
+        self.assertEqual(self.explain("smokers", {"age": 60, "smoker": "yes"}), [900, 900])
 
     def test_a_quality_comparison_gets_the_sent_values(self) -> None:
         ids = [f"request-{number}" for number in range(60)]

@@ -31,7 +31,7 @@ use starling_serving::request_schema::RequestSchema;
 use starling_serving::routing::routing_table::RoutedVersion;
 use starling_tensors::bytes_elements;
 use starling_tensors::elements::{Elements, integer, text};
-use starling_tensors::missing::MISSING_PARAMETER;
+use starling_tensors::missing::{MISSING_PARAMETER, SENT_INPUT};
 
 use super::hashing::Hasher;
 use super::input_gaps::{self, MissingValues};
@@ -252,6 +252,11 @@ impl Redactor<'_> {
         mappings
             .retain(|(fields, input)| names::reveals(input, fields, &self.rules.dropped, &self.rules.hashed));
         let inputs = Vec::from_iter(mappings.into_iter().map(|(_, input)| input));
+        if !inputs.is_empty() {
+            // It may have the originals of these inputs.
+            values.inputs.retain(|tensor| tensor.name != SENT_INPUT);
+        }
+
         let matrices = &captured.version.schema.matrices;
         let hidden = NameSet::new(&names::with_columns(&inputs, matrices));
         let has_hidden_column = |name: &str| {
@@ -365,6 +370,12 @@ impl Redactor<'_> {
         let mut raw = tensor.raw?;
         if is_dropped || datatype != data_type {
             return None;
+        }
+        if name == SENT_INPUT && self.rules.hides_values {
+            if datatype != DataType::Bytes {
+                return None;
+            }
+            raw = self.rules.visible_originals(&raw);
         }
         if is_hashed {
             raw = self.hashed(datatype, &raw);

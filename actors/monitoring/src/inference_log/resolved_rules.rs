@@ -5,11 +5,13 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use starling_domain::models::InputForms;
 use starling_domain::models::{DataType, NamedMatrix, Signature, TensorSpec};
 use starling_serving::inference_log::CaptureRules;
 use starling_serving::routing::routing_table::RoutedVersion;
-use starling_tensors::missing::SENT_INPUT;
+use starling_tensors::bytes_elements;
+use starling_tensors::json_text::{Json, JsonKind};
 
 use super::names::{self, NameSet};
 
@@ -45,6 +47,7 @@ pub(super) struct ResolvedRules {
     /// Whether one request may contain several rows. That is also true for a model that cannot be batched, if all its
     /// inputs and outputs have a first axis of variable length.
     pub(super) has_rows: bool,
+    pub(super) hides_values: bool,
     pub(super) dropped: NameSet,
     pub(super) hashed: NameSet,
     pub(super) inputs: LoggedFormats,
@@ -71,18 +74,41 @@ impl ResolvedRules {
             };
             specs.iter().map(|spec| (spec.name.clone(), format_of(spec))).collect()
         };
-        let mut inputs = formats_of(&signature.inputs);
-        if let Some(sent) = inputs.get_mut(SENT_INPUT) {
-            // It repeats the values of other inputs.
-            sent.is_dropped = rules.hides_values();
-        }
+        let inputs = formats_of(&signature.inputs);
         let outputs = formats_of(&signature.outputs);
         let dropped = NameSet::new(&drop);
         let hashed = NameSet::new(&hash);
         let is_hidden = |column: &String| dropped.has(column) || hashed.has(column);
         let hidden_matrices =
             matrices.iter().filter(|it| it.columns.iter().any(is_hidden)).cloned().collect();
-        Self { has_rows, dropped, hashed, inputs, outputs, hidden_matrices }
+        let hides_values = rules.hides_values();
+        Self { has_rows, hides_values, dropped, hashed, inputs, outputs, hidden_matrices }
+    }
+
+    /// Takes the contents of `starling_sent`, which repeats the values of other inputs, and removes the hidden fields
+    /// from the object of each row. A replay needs the remaining ones.
+    pub(super) fn visible_originals(&self, raw: &[u8]) -> Bytes {
+        let mut visible = Vec::new();
+        for row in bytes_elements::slices(raw) {
+            let originals = Json::parse(row).unwrap_or(Json::NULL).entries();
+            let entries: Vec<String> = originals
+                .filter(|(name, value)| !self.hides_original(name, *value))
+                .map(|(name, value)| {
+                    format!("{}:{}", serde_json::Value::String(name.into_owned()), value.text())
+                })
+                .collect();
+            bytes_elements::push(&mut visible, format!("{{{}}}", entries.join(",")).as_bytes());
+        }
+        Bytes::from(visible)
+    }
+
+    fn hides_original(&self, name: &str, value: Json<'_>) -> bool {
+        // A hidden field may be inside an object.
+        let may_have_object = value.kind() != JsonKind::String && value.text().contains('{');
+        may_have_object
+            || self.dropped.has(name)
+            || self.hashed.has(name)
+            || self.hidden_matrices.iter().any(|matrix| matrix.input.name == name)
     }
 
     /// Returns how a field is logged that is not in the version's signature.
