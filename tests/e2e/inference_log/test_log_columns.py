@@ -272,6 +272,13 @@ class LogNames(unittest.TestCase):
         self.assertIn("its input 'b', which `capture` drops", refused.stderr)
         self.assertNotEqual(refused.returncode, 0)
 
+    def test_a_field_of_a_dropped_object_is_not_replayed_with_its_default(self) -> None:
+        self.node.serve("floors", "v1", sum_of("a", **{"address.floor": 10}))
+        self.capture("floors", "/v1/models/floors:predict", {"a": 1, "address.floor": 2}, drop=["address"])
+        refused = self.node.attempt("compare", "floors", "v1", "v1")
+        self.assertIn("its input 'address.floor', which `capture` drops", refused.stderr)
+        self.assertNotEqual(refused.returncode, 0)
+
     @pytest.mark.long
     def test_one_query_with_many_documents_is_replayed_as_it_was_sent(self):
         for label, sign in [("v1", "1"), ("v2", "-1")]:

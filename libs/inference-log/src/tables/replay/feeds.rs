@@ -19,7 +19,7 @@ use starling_rows::RowsError;
 use starling_rows::compare::own_input_name;
 use starling_rows::mapping::InputColumns;
 use starling_rows::model::{ColumnSpec, Element, PARAMETERS_INPUT, RowModel};
-use starling_tensors::names::letters;
+use starling_tensors::names::{are_same_name, letters};
 
 use super::requests::Request;
 use super::windows::Window;
@@ -89,7 +89,6 @@ impl<'a> Feeds<'a> {
 
         let sent_since: HashMap<&str, i64> =
             replayed.sent_inputs.iter().rev().map(|(name, since)| (name.as_str(), *since)).collect();
-        let dropped: HashSet<String> = replayed.dropped.iter().map(|name| letters(name)).collect();
         let all_have_one_input = replayed.versions.iter().all(|version| data_input_count(&**version) == 1);
         for &input in data_inputs.iter().filter(|input| !input.is_ignored) {
             let name = own_input_name(&input.name);
@@ -100,7 +99,7 @@ impl<'a> Feeds<'a> {
             let mut matrices = replayed.named_matrices.iter().filter(|(matrix, _)| matrix == name);
             let columns =
                 matrices.find_map(|(_, columns)| columns.iter().map(|column| find(column)).collect());
-            let is_dropped = dropped.contains(&letters(name));
+            let is_dropped = replayed.dropped.iter().any(|dropped| covers(dropped, name));
 
             // A missing float is logged as NaN. Other missing values are NULL, like an input that was not sent.
             let was_integer_or_boolean = || logged.find(name).is_some_and(|it| is_integer_or_bool(log, it));
@@ -293,6 +292,12 @@ impl Feed<'_> {
             Some(_) | None => Err(SkipReason::Input(own_input_name(&self.input.name).to_owned())),
         }
     }
+}
+
+/// Whether a name in `drop` is that of the input, or of an object around it: `address` covers `address.zip`.
+fn covers(dropped: &str, input: &str) -> bool {
+    are_same_name(dropped, input)
+        || input.match_indices('.').any(|(end, _)| are_same_name(dropped, &input[..end]))
 }
 
 fn data_input_count(version: &dyn RowModel) -> usize {
