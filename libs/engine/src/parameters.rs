@@ -78,6 +78,7 @@ const RESERVED: [(Kind, &[&str]); 5] = [
     ]),
     (Kind::Internal, &[
         SHARED_RUN, REPEATED, RESOLVED_CELLS, FEAST_PARAMETER, DEFAULTS, DEFAULT_ROWS, UPSTREAM_ID_PREFIX, UPSTREAM_VERSION_PREFIX,
+        "starling_dropped",
     ]),
 ];
 

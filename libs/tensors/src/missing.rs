@@ -37,6 +37,9 @@ pub const STRINGS_PARAMETER: &str = "starling_mlflow_strings";
 /// An optional input with a JSON object for each row. The object has the values that the caller has sent in another form
 /// than their inputs hold, for a model that validates its rows itself.
 pub const SENT_INPUT: &str = "starling_sent";
+/// Parameter of a logged row that lacks an input because of `drop`. It has the names in that list, separated by commas.
+/// The list can change later, and a downstream model adds its own names to it.
+pub const DROPPED_PARAMETER: &str = "starling_dropped";
 pub const NULL_REFUSED: &str =
     "data has a null; a missing value is NaN in floats, and other types cannot represent one";
 

@@ -272,6 +272,17 @@ class LogNames(unittest.TestCase):
         self.assertIn("its input 'b', which `capture` drops", refused.stderr)
         self.assertNotEqual(refused.returncode, 0)
 
+    def test_rows_from_the_time_of_an_earlier_drop_are_left_out_of_a_replay(self) -> None:
+        self.node.serve("lifted", "v1", sum_of("a", b=10))
+        path = "/v1/models/lifted:predict"
+        self.capture("lifted", path, {"a": 1, "b": 2}, drop=["b"])
+        self.node.apply("Capture", "lifted", {})
+        self.send(path, {"a": 1, "b": 2})
+        self.send(path, {"a": 1})
+        compared = self.node.attempt("compare", "lifted", "v1", "v1")
+        self.assertIn("the same 2 rows", compared.stdout)
+        self.assertIn("left out: a version needs the input 'b'", compared.stderr)
+
     def test_a_field_of_a_dropped_object_is_not_replayed_with_its_default(self) -> None:
         self.node.serve("floors", "v1", sum_of("a", **{"address.floor": 10}))
         self.capture("floors", "/v1/models/floors:predict", {"a": 1, "address.floor": 2}, drop=["address"])

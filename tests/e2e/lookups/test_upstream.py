@@ -257,6 +257,16 @@ class Logs(StackedTest):
         self.score("closed", income=500, km=1)
         self.assertNotIn("501", json.dumps(self.node.query("SELECT inputs FROM closed")))
 
+    def test_a_field_that_the_downstream_log_drops_is_not_replayed_with_its_default(self) -> None:
+        self.node.serve("bonus", "v1", sum_of("km", income=10))
+        self.node.apply("Model", "bonus", {"capture": {}})
+        self.serve_sum("salary", "s", "income", inputs={"s": bound("bonus")})
+        self.node.apply("Model", "salary", {"capture": {"drop": ["income"]}})
+        self.assertEqual(self.score("salary", income=5, km=1), 11)
+        refused = self.node.attempt("compare", "bonus", "v1", "v1")
+        self.assertIn("needs the input 'income'", refused.stderr)
+        self.assertNotEqual(refused.returncode, 0)
+
 
 @pytest.mark.long
 class Quality(StackedTest):

@@ -114,7 +114,8 @@ impl BatchLog {
             .chain(logged_time.map(|time| ("event_time", time.to_string())))
             .map(|(name, text)| (name.to_owned(), InferParameter::text(text)))
             .chain(parameters)
-            .filter_map(|(name, value)| redactor.parameter(&name, &value));
+            .filter_map(|(name, value)| redactor.parameter(&name, &value))
+            .chain(resolved.dropped_parameter());
 
         let common = Prediction {
             model,

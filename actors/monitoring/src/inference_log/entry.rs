@@ -141,7 +141,10 @@ pub(super) fn without_values(captured: &Captured, rows: u32, redactor: &Redactor
         outcome: captured.outcome.to_owned(),
         error: captured.error.as_ref().map(|error| reason_text(error, rules, rows)).unwrap_or_default(),
         rows,
-        parameters: parameters.filter_map(|(name, value)| redactor.parameter(name, value)).collect(),
+        parameters: parameters
+            .filter_map(|(name, value)| redactor.parameter(name, value))
+            .chain(redactor.rules.dropped_parameter())
+            .collect(),
         ..Prediction::default()
     }
 }

@@ -8,10 +8,12 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use starling_domain::models::InputForms;
 use starling_domain::models::{DataType, NamedMatrix, Signature, TensorSpec};
+use starling_proto::inference::InferParameter;
 use starling_serving::inference_log::CaptureRules;
 use starling_serving::routing::routing_table::RoutedVersion;
 use starling_tensors::bytes_elements;
 use starling_tensors::json_text::{Json, JsonKind};
+use starling_tensors::missing::DROPPED_PARAMETER;
 
 use super::names::{self, NameSet};
 
@@ -48,6 +50,8 @@ pub(super) struct ResolvedRules {
     /// inputs and outputs have a first axis of variable length.
     pub(super) has_rows: bool,
     pub(super) hides_values: bool,
+    /// The value of [`DROPPED_PARAMETER`]; `None` if no input is dropped.
+    drop_list: Option<String>,
     pub(super) dropped: NameSet,
     pub(super) hashed: NameSet,
     pub(super) inputs: LoggedFormats,
@@ -82,7 +86,18 @@ impl ResolvedRules {
         let hidden_matrices =
             matrices.iter().filter(|it| it.columns.iter().any(is_hidden)).cloned().collect();
         let hides_values = rules.hides_values();
-        Self { has_rows, hides_values, dropped, hashed, inputs, outputs, hidden_matrices }
+
+        // Names match regardless of punctuation, so they need not keep their commas.
+        let drop_list = inputs
+            .values()
+            .any(|input| input.is_dropped)
+            .then(|| Vec::from_iter(rules.drop.iter().map(|name| name.replace(',', ""))).join(","));
+        Self { has_rows, hides_values, drop_list, dropped, hashed, inputs, outputs, hidden_matrices }
+    }
+
+    /// The parameter by which a replay distinguishes a dropped input from one that the caller has left out.
+    pub(super) fn dropped_parameter(&self) -> Option<(String, InferParameter)> {
+        Some((DROPPED_PARAMETER.to_owned(), InferParameter::text(self.drop_list.as_deref()?)))
     }
 
     /// Takes the contents of `starling_sent`, which repeats the values of other inputs, and removes the hidden fields

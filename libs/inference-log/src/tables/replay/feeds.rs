@@ -19,6 +19,7 @@ use starling_rows::RowsError;
 use starling_rows::compare::own_input_name;
 use starling_rows::mapping::InputColumns;
 use starling_rows::model::{ColumnSpec, Element, PARAMETERS_INPUT, RowModel};
+use starling_tensors::missing::DROPPED_PARAMETER;
 use starling_tensors::names::{are_same_name, letters};
 
 use super::requests::Request;
@@ -30,7 +31,7 @@ use crate::tables::scan::{LogBatch, LogField, LogFiles};
 pub(super) struct Feeds<'a> {
     inputs: &'a [ColumnSpec],
     feeds: Vec<Feed<'a>>,
-    /// The fields to read. The list ends with one field for each of `parameters`.
+    /// The fields to read. The list ends with [`DROPPED_PARAMETER`], and then one field for each of `parameters`.
     pub fields: Vec<LogField>,
     parameters: Vec<&'a str>,
 }
@@ -114,7 +115,7 @@ impl<'a> Feeds<'a> {
                 _ if is_found => feeds.push(feed),
                 // Exporters give a model's only input an arbitrary name, so the names need not match.
                 [only] if all_have_one_input && !is_dropped => feeds.push(Feed { own: find(only), ..feed }),
-                _ if has_default => {}
+                _ if has_default => feeds.push(feed),
                 _ => {
                     let reason = if is_dropped { ", which `capture` drops" } else { "" };
                     return Err(RowsError::Refused(format!(
@@ -138,10 +139,11 @@ impl<'a> Feeds<'a> {
         let parameters =
             if data_inputs.len() < inputs.len() { log.index_of("parameters").columns } else { Vec::new() };
         let parameter_fields = parameters.iter().map(|name| LogField::named("parameters", name));
+        let drop_list = LogField::named("parameters", DROPPED_PARAMETER);
         Ok(Self {
             inputs,
             feeds,
-            fields: read.into_iter().map(field).chain(parameter_fields).collect(),
+            fields: read.into_iter().map(field).chain([drop_list]).chain(parameter_fields).collect(),
             parameters,
         })
     }
@@ -157,18 +159,25 @@ impl<'a> Feeds<'a> {
             self.feeds.iter().map(|feed| merged_arrays(feed.candidate_arrays(batch)?, feed.input));
         let merged_arrays: Vec<Vec<ArrayRef>> = merged_arrays.collect::<Result<_, _>>()?;
         let mut by_sources = IndexMap::<Vec<InputSource>, Vec<(&Request, Range<usize>)>>::new();
+        let first_parameter = self.fields.len() - self.parameters.len();
+        let drop_lists = Vec::from_iter(
+            batch.fields[first_parameter - 1].iter().filter_map(|values| values.as_string_opt::<i32>()),
+        );
         for (request, rows) in &window.requests {
-            let sources = self
-                .feeds
+            let drop_list = drop_lists
                 .iter()
-                .zip(&merged_arrays)
-                .map(|(feed, merged_arrays)| feed.source(merged_arrays, rows, request.sent_at));
+                .find(|lists| lists.is_valid(rows.start))
+                .map(|lists| lists.value(rows.start));
+            let sources =
+                self.feeds.iter().zip(&merged_arrays).map(|(feed, merged_arrays)| {
+                    feed.source(merged_arrays, rows, request.sent_at, drop_list)
+                });
             match sources.collect() {
                 Ok(sources) => by_sources.entry(sources).or_default().push((request, rows.clone())),
                 Err(cause) => skipped.leave_out(request, &cause),
             }
         }
-        let named = self.parameters.iter().zip(&batch.fields[self.fields.len() - self.parameters.len()..]);
+        let named = self.parameters.iter().zip(&batch.fields[first_parameter..]);
         let named = named.flat_map(|(name, types)| types.iter().map(move |values| (*name, values)));
         let parameters =
             (!self.parameters.is_empty()).then(|| parameters::as_input(named, batch.rows)).transpose()?;
@@ -276,7 +285,11 @@ impl Feed<'_> {
         merged_arrays: &[ArrayRef],
         rows: &Range<usize>,
         sent_at: Option<i64>,
+        drop_list: Option<&str>,
     ) -> Result<InputSource, SkipReason> {
+        let name = own_input_name(&self.input.name);
+        let was_dropped =
+            || drop_list.is_some_and(|list| list.split(',').any(|dropped| covers(dropped, name)));
         let was_sent = self.nullable_since.is_some_and(|since| sent_at >= Some(since));
         match merged_arrays.iter().position(|values| rows.clone().any(|row| values.is_valid(row))) {
             Some(index)
@@ -284,12 +297,13 @@ impl Feed<'_> {
             {
                 Ok(InputSource::MergedArray(index))
             }
+            None if was_dropped() => Err(SkipReason::Input(name.to_owned())),
             // Every array is NULL in these rows, so the first is as good as any.
             None if was_sent && self.own.is_some() => {
                 Ok(if merged_arrays.is_empty() { InputSource::Gaps } else { InputSource::MergedArray(0) })
             }
             None if self.has_default => Ok(InputSource::Default),
-            Some(_) | None => Err(SkipReason::Input(own_input_name(&self.input.name).to_owned())),
+            Some(_) | None => Err(SkipReason::Input(name.to_owned())),
         }
     }
 }
