@@ -171,8 +171,14 @@ pub enum ExplainerError {
         "input '{0}' has more than one axis in each row, as images have, whose parts have no factors yet"
     )]
     Images(String),
-    #[error("the model has no probability or other floating-point output to explain, apart from labels")]
+    #[error(
+        "the model has no probability or other floating-point output to explain, apart from labels; push a version that also returns its probability"
+    )]
     NoNumbers,
+    #[error(
+        "every input has a default, and such inputs have no factors; push a version that requires the inputs to explain"
+    )]
+    OnlyDefaults,
     #[error("the output cannot be explained: {0}")]
     Output(String),
     /// The text names the input.

@@ -116,6 +116,7 @@ impl Background {
         }
 
         match table.columns() {
+            0 if signature.inputs.iter().all(|spec| spec.optional) => Err(ExplainerError::OnlyDefaults),
             0 => Err(ExplainerError::Background("it has none of the model's inputs".to_owned())),
             _ => Ok(Self(table)),
         }

@@ -200,6 +200,14 @@ fn input(name: &str, shape: &[i64], raw: Vec<u8>) -> TableInput {
 }
 
 #[test]
+fn a_model_whose_inputs_all_have_defaults_is_refused_for_that_reason() {
+    let inputs = vec![TensorSpec { optional: true, ..spec("x", DataType::Fp32, &[-1]) }];
+    let signature = Signature { inputs, outputs: Vec::new(), batchable: true, matrix: None };
+    let refused = Background::new(&signature, vec![input("x", &[1], vec![0; 4])]).err();
+    assert_eq!(refused, Some(ExplainerError::OnlyDefaults));
+}
+
+#[test]
 fn a_background_that_does_not_fit_the_model_is_refused() {
     let text = [&200_u32.to_le_bytes()[..], &[b'a'; 200]].concat();
     for (inputs, expected) in [
