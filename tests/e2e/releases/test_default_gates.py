@@ -27,7 +27,7 @@ sample = {{"a": [0]}}
 def predict(inputs):
     with open({calls!r}, "a") as calls:
         print(*inputs["a"], file=calls)
-    return {{"score": inputs["a"] * 0.0}}
+    return {{"score": [0.5] * len(inputs["a"])}}
 """
 
 
@@ -105,18 +105,19 @@ class DefaultGates(unittest.TestCase):
             path = folder / version / "model.py"
             path.parent.mkdir()
             path.write_text(WRITES_CALLS.format(calls=str(folder / f"{version}.calls")))
-            return path
+            return path.parent
 
         python = Node("--python", sys.executable)
         self.addCleanup(python.stop)
         wait_for_features(python)
         start(python, "audited", script("v1"), script("v2"), CANARY)
-        numbers = itertools.count(1)
+        # The sample, and the rows that a push derives from it, have smaller numbers.
+        numbers = itertools.count(10)
         text = status_once_stopped(python, "audited", lambda: predict(python, "audited", a=next(numbers)))
         self.assertIn(", promoted,", text)
         stable, candidate = [set((folder / f"{version}.calls").read_text().split()) for version in ("v1", "v2")]
         self.assertGreater(len(candidate), 100)
-        self.assertEqual(stable & candidate, {"0"}, "only the sample reaches both")
+        self.assertEqual([number for number in stable & candidate if int(number) >= 10], [])
 
     @pytest.mark.long
     def test_a_class_that_the_version_does_not_declare_is_not_named(self):
