@@ -125,6 +125,12 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
         if inspection.is_a(saved, "pyarrow", "Array"):
             self.arrow_arrays.append(saved)
             return arrow_data.compact_array(saved).__reduce__()
+        if stats_results.holds_rows(saved) and all(saved is not getattr(one, "model", one) for one in self.chosen):
+            raise InvalidRequest(
+                f"the object uses a {type(saved).__name__} of statsmodels, so its training rows would be uploaded. Use "
+                "`starling_client.stats_results.without_rows(results)` instead of the results. To upload all rows, add "
+                "the results to the push's `tables=[...]`"
+            )
         if inspection.is_a(saved, "statsmodels", "ModelData"):
             create, arguments, state, *rest = saved.__reduce_ex__(self.proto)
             return create, arguments, with_formula_columns(state), *rest
@@ -261,7 +267,7 @@ def save(
         function, table = frames.for_tables(function, table)
         model = types.SimpleNamespace(predict=function)
     elif needs_adapter(model, sample):
-        model, table = adapters.adapted(model, sample, unused)
+        model, table = adapters.adapted(stats_results.without_rows(model, tables), sample, unused)
         notes.append(f"The model needs its rows in the types of {frames.library_of(sample)}, so it runs in Python.")
     rows = write_sample(table, folder / "sample.json", unused)
     write_pickle(model, folder / PICKLE, title, tables)
@@ -336,7 +342,7 @@ def write_pickle(model: Any, path: Path, title: str, tables: Sequence[Any] = ())
     advice = "Push a function of the rows from a module of your project, and let that module load or create the object"
     with open(path, "wb") as file, explained(f"pickling {title} failed", advice):
         saver = Saver(file, tables)
-        saver.dump(stats_results.without_rows(model))
+        saver.dump(stats_results.without_rows(model, tables))
     arrow_data.refuse_unused_values(saver.arrow_arrays, title)
 
 

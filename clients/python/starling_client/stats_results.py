@@ -4,12 +4,13 @@ import contextlib
 import copy
 import pickle
 import re
-import warnings
+from collections.abc import Sequence
 from typing import Any
 
 import cloudpickle
 
 from . import inspection
+from .errors import InvalidRequest
 
 COMPARED_ROWS = 100
 # A formula's function that learns from a whole column, with its first argument.
@@ -17,15 +18,23 @@ LEARNING_CALL = re.compile(r"\b(?:center|standardize|scale|poly|bs|cr|cc|cs|te)\
 CATEGORY_CALL = re.compile(r"\bC\([^,)]*")
 
 
-def without_rows(results: Any) -> Any:
-    """Returns a copy without the rows, or the object itself if it needs them or is no result of statsmodels."""
-    if not type(results).__module__.startswith("statsmodels."):
+def holds_rows(model: Any) -> bool:
+    """Whether it is a model of statsmodels with training rows that `predict` does not need."""
+    # A forecast continues its series.
+    if not inspection.is_a(model, "statsmodels", "Model") or inspection.is_a(model, "statsmodels", "TimeSeriesModel"):
+        return False
+    # `remove_data` leaves the rows of a formula, and those of GEE.
+    rows = getattr(getattr(model, "data", None), "orig_endog", None), getattr(model, "exog_li", None)
+    return any(one is not None for one in rows)
+
+
+def without_rows(results: Any, chosen: Sequence[Any] = ()) -> Any:
+    """Returns a copy without the rows, or the object itself if it needs them, is `chosen`, or is no result of
+    statsmodels. Raises if they cannot be removed."""
+    if not type(results).__module__.startswith("statsmodels.") or any(results is one for one in chosen):
         return results
     model: Any = getattr(results, "model", None)
-    if getattr(model, "exog", None) is None or not inspection.is_a(model, "statsmodels", "Model"):
-        return results
-    # A forecast continues its series.
-    if inspection.is_a(model, "statsmodels", "TimeSeriesModel"):
+    if not holds_rows(model):
         return results
 
     with contextlib.suppress(Exception):
@@ -37,8 +46,11 @@ def without_rows(results: Any) -> Any:
                 return reduced
         elif (reduced.predict(rows := model.exog[:COMPARED_ROWS]) == results.predict(rows)).all():
             return reduced
-    warnings.warn(f"the model holds {len(model.exog)} training rows, so all of them are uploaded", stacklevel=1)
-    return results
+    raise InvalidRequest(
+        "the results of statsmodels hold their training rows, and a copy without them fails or predicts differently. "
+        "Push a function of the rows that uses only a copy of `results.params`. To upload all rows, add the results "
+        "to the push's `tables=[...]`"
+    )
 
 
 def stand_in(frame: Any, formula: str) -> Any:
@@ -74,6 +86,9 @@ def predicts_same(loaded: Any, results: Any) -> bool:
 def reduced_copy(results: Any) -> Any:
     reduced = copy.deepcopy(results)
     model, data = reduced.model, reduced.model.data
+    if model.exog is None:
+        # `remove_data` was called, and has left the rows of a formula.
+        model.exog = data.orig_exog.to_numpy()
     # A node reads the names of the features, their number and the constant. Names are cached at their first use.
     data.xnames, data.ynames = data.xnames, data.ynames
     columns = data.orig_exog.iloc[:0].copy() if hasattr(data.orig_exog, "iloc") else None
@@ -84,7 +99,9 @@ def reduced_copy(results: Any) -> Any:
     inner = getattr(reduced, "_results", reduced)
     # `remove_data` needs a cache, which the results of MixedLM get only at its first use.
     vars(inner).setdefault("_cache", {})
-    reduced.remove_data()
+    # Regularized results have no such method.
+    if hasattr(reduced, "remove_data"):
+        reduced.remove_data()
     # That leaves the targets of formulas and of MNLogit, the residuals of GEE, and groups and exposures.
     caches = (data._cache, inner._cache, getattr(inner, "cov_kwds", None) or {})
     for values in (vars(model), vars(data), vars(inner), *caches):

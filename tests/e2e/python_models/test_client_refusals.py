@@ -15,7 +15,7 @@ import pyarrow as pa
 import pytest
 import statsmodels.api as sm
 import statsmodels.formula.api as formulas
-from starling_client import InvalidRequest, saving
+from starling_client import InvalidRequest, saving, stats_results
 from starling_client.binary import Binary
 from starling_client.project_files import ProjectFiles
 
@@ -279,6 +279,43 @@ def test_results_of_arrays_are_uploaded_without_their_rows(pickled, kind):
     assert len(written) < len(targets)
     assert fitted.model.exog.shape == rows.shape
     np.testing.assert_array_equal(pickle.loads(written).predict(rows), fitted.predict(rows))
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+def test_results_whose_rows_cannot_be_removed_are_refused_unless_they_are_listed(pickled):
+    def name(x):
+        return (x // 100).astype(str)
+
+    # The categories are computed, so the extremes of the column do not have them all.
+    fitted = formulas.ols("y ~ name(x)", TRAIN.assign(y=TRAIN.x % 7)).fit()
+    with pytest.raises(InvalidRequest, match="training rows.*`tables="):
+        pickled(fitted)
+    assert len(pickle.loads(pickled(fitted, fitted)).model.exog) == len(TRAIN)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+def test_results_inside_of_an_object_are_refused_with_their_rows(pickled):
+    fitted = sm.OLS(np.sin(np.arange(300)), np.arange(300.0)).fit()
+    with pytest.raises(InvalidRequest, match="without_rows.*`tables="):
+        pickled(lambda rows: fitted.predict(rows))
+    reduced = stats_results.without_rows(fitted)
+    assert len(pickled(lambda rows: reduced.predict(rows))) < len(pickled(lambda rows: fitted.predict(rows), fitted))
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("kind", ["regularized", "after remove_data"])
+def test_results_that_statsmodels_cannot_reduce_are_uploaded_without_their_rows(pickled, kind):
+    train = pd.DataFrame(np.random.default_rng(0).random((300, 2)), columns=["x", "y"])
+    model = formulas.ols("y ~ x", train)
+    fitted = model.fit_regularized(alpha=0.01) if kind == "regularized" else model.fit()
+    if kind == "after remove_data":
+        fitted.remove_data()
+    written = pickled(fitted)
+    assert not any(value.tobytes() in written for value in np.sort(train, axis=0)[1:-1].flat)
+    np.testing.assert_allclose(pickle.loads(written).predict(train), fitted.predict(train))
 
 
 @pytest.mark.long
