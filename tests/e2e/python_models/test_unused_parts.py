@@ -14,11 +14,13 @@ import numpy as np
 import pandas as pd
 import pytest
 import skops.io
+import statsmodels.api as sm
 import xgboost
 from onnx_file import identity
 from sklearn.linear_model import LinearRegression
 from sklearn.pipeline import Pipeline, make_pipeline
 from sklearn.preprocessing import StandardScaler
+from starling_client.stats_results import without_rows
 
 from node import Node
 
@@ -138,6 +140,28 @@ def test_training_data_stops_the_push_of_a_saved_model(node, tmp_path):
     assert lines == ["/data/X_train.pkl", "/data/y.joblib", "/patients.csv"]
     write(tmp_path, {".starlingignore": "\n".join(lines)})
     node.run("model", "push", "trained", tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+def test_the_training_rows_in_results_of_statsmodels_stop_a_push(node, tmp_path):
+    train = ROWS.assign(y=ROWS.cents * 2, email="ann@example.com")
+    formula, matrix = sm.formula.ols("y ~ cents", train).fit(), sm.OLS(train.y, ROWS).fit()
+    file, sample = tmp_path / "sm.pkl", tmp_path / "sample.csv"
+    ROWS.to_csv(sample, index=False)
+    for results, protocol, compress in (formula, 5, 0), (matrix, 2, 3):
+        joblib.dump(results, file, compress, protocol)
+        for arguments in [file], [file, "--sample", sample], [tmp_path]:
+            said = refusal(node, "model", "push", "rows", *arguments)
+            assert "sm.pkl holds the training rows" in said
+
+    file.write_bytes(pickle.dumps(without_rows(formula)))
+    node.run("model", "push", "reduced", file)
+    assert answer(node, "reduced", {"cents": 7}) == pytest.approx([14])
+
+    file.write_bytes(pickle.dumps(formula))
+    write(tmp_path, {".starlingignore": said.split()[-1]})
+    node.run("model", "push", "rows", file)
 
 
 def mlmodel(loader):

@@ -29,6 +29,7 @@ mod python_form;
 mod safetensors;
 mod steps;
 mod text_files;
+mod training_rows;
 pub mod unpack;
 mod unread_tables;
 mod unused_parts;
@@ -65,6 +66,7 @@ pub(crate) use text_files::{
     ADAPTER_CONFIG, ADDED_TOKENS, CONFIG, MODULES, OPTIONS, PIPELINE_CONFIG, SETFIT_FILES, SPECIAL_TOKENS,
     TOKENIZER, TOKENIZER_CONFIG, TRANSFORMER_CONFIG, TextFiles, VOCABULARY, WEIGHTS,
 };
+pub use training_rows::holds_training_rows;
 pub use unpack::{is_bundle, is_compressed_bundle, is_unpacked_in, unpack};
 
 /// Name of the model in every bundle that is packed here.

@@ -297,7 +297,7 @@ impl LocalArtifact {
         }
     }
 
-    /// Refuses a local folder or tar with secrets, or a folder with tables that Git ignores. Blocks the thread.
+    /// Refuses a local folder or tar with secrets, or a folder or pickle with training data. Blocks the thread.
     pub fn check_private_files(&self) -> Result<(), CliError> {
         match &self.source {
             // A downloaded source has no folder to which the user could add rules.
@@ -307,6 +307,7 @@ impl LocalArtifact {
             Source::File(path) if self.origin.is_none() && bundle::is_bundle(path).unwrap_or(false) => {
                 private_files::check_tar(path)
             }
+            Source::File(path) if self.origin.is_none() => private_files::check_file(path),
             _ => Ok(()),
         }
     }

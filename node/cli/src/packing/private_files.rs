@@ -1,12 +1,12 @@
-//! Refuses to upload files that look like secrets, and tables that Git ignores or that the model cannot read,
-//! until `.starlingignore` decides.
+//! Refuses to upload files that look like secrets, tables that Git ignores or that the model cannot read, and pickles
+//! with training rows, until `.starlingignore` decides.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use starling_engine::bundle::{Contents, GitIgnore, IGNORE_FILE, IgnoreRules};
+use starling_engine::bundle::{Contents, GitIgnore, IGNORE_FILE, IgnoreRules, holds_training_rows};
 use starling_engine::{SAMPLE_TABLES, prediction_tables};
 use starling_strings::list_first;
 
@@ -40,13 +40,34 @@ const COMPRESSIONS: [&str; 6] = [".gz", ".bz2", ".xz", ".zst", ".lz4", ".zip"];
 
 /// Checks the files that a push packs from a folder. Blocks on file I/O.
 pub(super) fn check_contents(contents: &Contents) -> Result<(), CliError> {
-    let Some(folder) = contents.folder() else { return Ok(()) };
+    let Some(folder) = contents.folder() else {
+        return contents.files().values().map(PathBuf::as_path).try_for_each(check_file);
+    };
     let samples = SAMPLE_TABLES.into_iter().map(str::to_owned).chain(prediction_tables());
     let samples = Vec::from_iter(samples.filter_map(|name| contents.file(&name)?.canonicalize().ok()));
     let names = contents.files().values().filter_map(|file| file.strip_prefix(folder).ok()?.to_str());
     let is_sample = |name: &str| folder.join(name).canonicalize().is_ok_and(|file| samples.contains(&file));
     let unread = contents.unread_tables(|name| table_extension(name).is_some());
     check(folder, &read_rules(folder)?, &names.collect(), &unread, is_sample)
+}
+
+/// Checks a file that is pushed without its folder. The rules of that folder can allow it. Blocks on file I/O.
+pub(super) fn check_file(file: &Path) -> Result<(), CliError> {
+    let (Some(folder), Some(name)) = (file.parent(), file.file_name()) else { return Ok(()) };
+    if !holds_training_rows(file) || read_rules(folder)?.allows(Path::new(name)) {
+        return Ok(());
+    }
+    Err(training_rows_error(folder, &name.to_string_lossy()))
+}
+
+fn training_rows_error(folder: &Path, name: &str) -> CliError {
+    CliError::Local(format!(
+        "nothing was uploaded: {name} holds the training rows of a statsmodels model. Push the results with the \
+         Python client, or pickle `starling_client.stats_results.without_rows(results)`.\n\
+         To upload the rows, add this line to {}.\n!/{}",
+        folder.join(IGNORE_FILE).display(),
+        escaped(name),
+    ))
 }
 
 /// Checks a tar, which is uploaded as it is. The node reports one that cannot be read. Blocks on file I/O.
@@ -86,6 +107,7 @@ pub(super) fn check(
     let mut secrets = Vec::new();
     let mut tables = Vec::new();
     let mut needless = Vec::new();
+    let mut with_rows = None;
     for &name in names {
         let file = folder.join(name);
         let is_empty = file.metadata().is_ok_and(|metadata| metadata.len() == 0);
@@ -98,6 +120,8 @@ pub(super) fn check(
             tables.push(name);
         } else if unread.contains(file.as_path()) {
             needless.push(name);
+        } else if with_rows.is_none() && holds_training_rows(&file) {
+            with_rows = Some(name);
         }
     }
 
@@ -114,7 +138,7 @@ pub(super) fn check(
         reasons.push(format!("the model does not seem to read the data in {listed}"));
     }
     if reasons.is_empty() {
-        return Ok(());
+        return with_rows.map_or(Ok(()), |name| Err(training_rows_error(folder, name)));
     }
     Err(CliError::Local(format!(
         "nothing was uploaded: {}.\nAdd these lines to {}. To upload a file, put ! before its line.\n{}",
