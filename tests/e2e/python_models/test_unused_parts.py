@@ -190,6 +190,20 @@ def test_training_data_stops_the_push_of_any_project_without_own_code(node, tmp_
     assert stopped_at(node, write(tmp_path, PROJECTS[kind])) == ["/patients.csv"]
 
 
+def test_a_pickle_in_xz_counts_as_training_data_unless_it_is_the_model(node, tmp_path):
+    for model, contents in ("model.pkl", PLAIN), ("model.pkl.xz", lzma.compress(PLAIN)):
+        folder = write(tmp_path / model, {model: contents, "data/train.pkl.xz": lzma.compress(pickle.dumps(ROWS))})
+        assert stopped_at(node, folder) == ["/data/train.pkl.xz", "/patients.csv"]
+
+
+@pytest.mark.parametrize("loader", ["mlflow.pyfunc.model", "mlflow.pyfunc.loaders.code_model"])
+def test_a_python_model_of_mlflow_keeps_only_its_declared_tables(node, tmp_path, loader):
+    files = {"MLmodel": mlmodel(loader), "python_model.pkl": b"\x80\x02ccloudpickle\nload\n."}
+    files |= dict.fromkeys(["artifacts/rates.csv", "code/shop/zones.csv", "input_example.json"], "1")
+    files["artifacts/inner/MLmodel"] = mlmodel("rates")
+    assert stopped_at(node, write(tmp_path, files)) == ["/patients.csv"]
+
+
 def test_a_notebook_with_outputs_counts_as_training_data(node, tmp_path):
     outputs = {"run.ipynb": [{"output_type": "stream", "text": [str(ROWS)]}], "cleared.ipynb": []}
     files = {name: json.dumps({"cells": [{"outputs": shown}]}) for name, shown in outputs.items()}
@@ -200,7 +214,7 @@ def test_tables_pass_next_to_any_form_of_own_code(node, tmp_path):
     with zipfile.ZipFile(write(tmp_path / "skops", {"rates.py": ""}) / "model.skops", "w") as archive:
         archive.writestr("schema.json", json.dumps({"__class__": "Model", "__module__": "rates"}))
     write(tmp_path / "pickle", {"model.pkl": b"\x80\x04\x8c\x05rates\x94\x8c\x05Model\x94\x93)\x81.", "rates.py": ""})
-    write(tmp_path / "mlflow", {"model.pkl": PLAIN, "MLmodel": mlmodel("mlflow.pyfunc.model")})
+    write(tmp_path / "mlflow", {"model.pkl": PLAIN, "MLmodel": mlmodel("rates")})
     for kind in ("skops", "pickle", "mlflow"):
         assert "/.env" in refusal(node, "model", "push", "stopped", write(tmp_path / kind, {".env": "KEY=1"}))
         assert stopped_at(node, tmp_path / kind) == []

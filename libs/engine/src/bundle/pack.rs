@@ -177,8 +177,14 @@ impl Contents {
         if !self.is_saved_by_python || has_chosen_files || options.contains_key(SETTINGS_OPTION) {
             return BTreeSet::new();
         }
-        let steps = options.get(STEPS_OPTION).map(Value::to_string).unwrap_or_default();
-        unread_tables::find(&self.members, &steps, is_table)
+        let mut served = options.get(STEPS_OPTION).map(Value::to_string).unwrap_or_default();
+        // The step `#KEY` is an entry of the folder's only pickle.
+        if (served.is_empty() || served.contains("\"#"))
+            && let Ok(Some(PythonModelFormat::File(_, file))) = PythonModelFormat::new(folder)
+        {
+            served.push_str(&file.file_name().unwrap_or_default().to_string_lossy());
+        }
+        unread_tables::find(&self.members, &served, is_table)
     }
 
     fn options(&self) -> Result<Map<String, Value>, BundleError> {

@@ -1,5 +1,6 @@
-//! Finds the tables that a saved model cannot read, because it runs no code of its folder. They are usually the
-//! training data. It searches bytes, and loads nothing.
+//! Finds the tables that a saved model cannot read, because it runs no code of its folder, or that an MLflow
+//! `PythonModel` does not declare. They are usually the training data.
+//! It searches bytes, and loads nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -11,13 +12,15 @@ use zip::ZipArchive;
 
 use super::Library;
 use super::foreign_format::HEAD_BYTES;
-use super::python_form::{CODE_BYTES_MAX, head, is_skops, library_of_step};
+use super::python_form::{CODE_BYTES_MAX, has_compressed_pickle, head, is_skops, library_of_step};
 use super::text_files::is_text_model;
 use super::unused_parts::{PICKLE_BYTES_MAX, pickle_head};
 use crate::mlserver::SETTINGS_FILE;
 
 /// These loaders of MLflow read only the file that their library has saved.
 const LIBRARY_LOADERS: [&str; 5] = ["sklearn", "xgboost", "lightgbm", "catboost", "statsmodels"];
+/// MLflow copies the declared files of a `PythonModel` into these folders.
+const DECLARED_FOLDERS: [&str; 3] = ["artifacts/", "code/", "extra_files/"];
 const CODE_EXTENSIONS: [&str; 4] = ["py", "pyc", "so", "whl"];
 /// A pickle that names one of these modules holds code, or needs that of a script.
 const CODE_MODULES: [&str; 3] = ["cloudpickle", "dill", "__main__"];
@@ -27,29 +30,40 @@ const PICKLED_TABLE: &str = concat!(
     r"(pandas[a-z.]*(\n|\x94\x8c.)(DataFrame|Series)|numpy\._?core\.(multiarray|numeric)|joblib\.numpy_pickle)"
 );
 
-/// `files` are by their names in the bundle, and `steps` is the text of that option. Empty if any file may be read.
-/// Blocking.
+/// `files` are by their names in the bundle, and `served` is a text with the names of the model's files. Empty if any
+/// file may be read. Blocking.
 pub(super) fn find<'a>(
     files: &'a BTreeMap<String, PathBuf>,
-    steps: &str,
+    served: &str,
     is_table: impl Fn(&str) -> bool,
 ) -> BTreeSet<&'a Path> {
     let mut tables = BTreeSet::new();
     let Ok(pickled_table) = Regex::new(PICKLED_TABLE) else { return tables };
     let Ok(own_code) = Regex::new(&code_pattern(files)) else { return tables };
 
+    let is_python_model = files
+        .get("MLmodel")
+        .and_then(|file| loader_in(file))
+        .is_some_and(|loader| loader == "pyfunc.model" || loader.starts_with("pyfunc.loaders."));
+
     let mut pickles = Vec::new();
     for (name, file) in files {
+        let is_declared =
+            name == "MLmodel" || DECLARED_FOLDERS.iter().any(|folder| name.starts_with(*folder));
+        if is_python_model && is_declared {
+            continue;
+        }
         if chooses_own_files(name, file) {
             return BTreeSet::new();
         }
-        let is_step = steps.contains(name.as_str());
+        let is_served = served.contains(name.as_str());
         let has_rows = is_table(name)
             || name.ends_with(".ipynb") && has_outputs(file)
-            || search(file, HEAD_BYTES as u64, &pickled_table);
-        if has_rows && !is_step {
+            || search(file, HEAD_BYTES as u64, &pickled_table)
+            || is_unsearchable_pickle(file);
+        if has_rows && !is_served {
             tables.insert(file.as_path());
-        } else if matches!(library_of_step(file), Ok(Some(Library::Joblib))) {
+        } else if !is_python_model && matches!(library_of_step(file), Ok(Some(Library::Joblib))) {
             pickles.push(file);
         }
     }
@@ -64,18 +78,23 @@ pub(super) fn find<'a>(
 /// Whether the file configures a loader of MLflow, Hugging Face, Triton or MLServer that may read any other file.
 fn chooses_own_files(name: &str, file: &Path) -> bool {
     match name.rsplit('/').next() {
-        Some("MLmodel") => !has_library_loader(file),
+        Some("MLmodel") => loader_in(file).is_none_or(|loader| !LIBRARY_LOADERS.contains(&loader.as_str())),
         Some("config.json") => file.parent().is_some_and(is_text_model),
         Some("config.pbtxt" | SETTINGS_FILE) => true,
         _ => false,
     }
 }
 
-fn has_library_loader(mlmodel: &Path) -> bool {
+/// The module after `mlflow.`. `None` for a loader of the user.
+fn loader_in(mlmodel: &Path) -> Option<String> {
     let bytes = head(mlmodel, CODE_BYTES_MAX).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
-    let loader = text.lines().find_map(|line| line.trim().strip_prefix("loader_module: mlflow."));
-    loader.is_some_and(|loader| LIBRARY_LOADERS.contains(&loader))
+    text.lines().find_map(|line| line.trim().strip_prefix("loader_module: mlflow.")).map(str::to_owned)
+}
+
+/// A pickle in xz, bzip2, LZMA or LZ4 cannot be decoded here, so it may be a table.
+fn is_unsearchable_pickle(file: &Path) -> bool {
+    has_compressed_pickle(file) && pickle_head(file, &head(file, 2).unwrap_or_default(), 1).is_none()
 }
 
 /// The outputs of a notebook's cells usually show rows of the training data.
