@@ -292,6 +292,18 @@ class PassThrough(unittest.TestCase):
         node.run("forget", "lacking", "--where", "kept.person = 8 OR principal IN ('job:lacking')")
         self.assertEqual(node.query("SELECT count(*) AS n FROM lacking"), [{"n": 0}])
 
+    def test_forget_fails_if_a_run_has_only_one_of_two_fields_that_must_both_match(self):
+        self.logged("half", write("half.csv", "id,region,a\n7,eu,0.5\n8,us,0.5\n"), keep=["id"])
+        self.logged("half", write("both.csv", "id,person,region,a\n1,7,eu,0.5\n2,7,ch,0.5\n"), keep=["id"])
+        condition = "kept.person = 7 AND kept.region = 'eu'"
+        done = node.attempt("forget", "half", "--where", condition)
+        self.assertEqual(done.returncode, 3, done.stdout)
+
+        # The field that the first run has rules out its rows.
+        node.run("forget", "half", "--where", "kept.person = 7 AND kept.region = 'ch'")
+        node.run("forget", "half", "--where", f"({condition}) OR kept.id = 7")
+        self.assertEqual(node.query("SELECT kept.id AS id FROM half"), [{"id": 8}])
+
     def test_dropped_and_hashed_fields_stay_hidden_and_missing_ones_are_named(self):
         source = write("hidden.ndjson", json.dumps({"a": 1, "person": "ann", "region": "eu", "tags": [1]}))
         settings = {"capture": {"drop": ["region"], "hash": ["person"]}}

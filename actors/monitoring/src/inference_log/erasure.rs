@@ -219,7 +219,7 @@ fn unsearched_jobs_error(counts: &ErasedCounts, principals: &BTreeSet<String>) -
     }
     let principals = Vec::from_iter(principals.iter().map(|principal| format!("'{principal}'"))).join(", ");
     Some(InferenceLogError::Failed(format!(
-        "{} rows are gone, but a job has logged rows without the fields of the condition; add a field that they have \
+        "{} rows are gone, but a job has logged rows without a field of the condition; add a field that they have \
          with OR, erase all its rows with --where \"principal IN ({principals})\", or keep them with --where \
          \"(CONDITION) AND principal NOT IN ({principals})\"",
         counts.get(&Store::Predictions).copied().unwrap_or_default(),

@@ -22,6 +22,8 @@ use super::requests::fields_of;
 /// The column of routing keys, which may be recorded as hashes.
 const KEY: &str = "key";
 const PARAMETERS: &str = "parameters";
+/// The name of a pass-through field begins with this.
+pub(super) const KEPT_PREFIX: &str = "kept.";
 /// Matches a hash, or a list that contains one: 16 bytes in URL-safe Base64, whose last character carries 2
 /// bits. The mark of its key may come first.
 const HASHED: &str = "(^| )(k[0-9a-f]{6}[.])?[A-Za-z0-9_-]{21}[AQgw]( |$)";
@@ -47,10 +49,8 @@ pub(super) struct TableCondition {
     pub lost_keys: Vec<String>,
     /// The parts of `sql` that test only request parameters, and therefore apply to all rows of a request.
     pub request_conditions: BTreeSet<String>,
-    /// The parts of `sql` that compare a pass-through field by `=` or IN.
-    pub kept_conditions: BTreeSet<String>,
-    /// The SQL of the inputs and pass-through fields that are compared by `=` or IN.
-    pub compared_columns: Vec<String>,
+    /// By name, the SQL of the columns of each input and pass-through field that is compared by `=` or IN.
+    pub compared_fields: BTreeMap<String, Vec<String>>,
 }
 
 /// Parses a text that is one expression over the fields of the log.
@@ -121,6 +121,20 @@ impl RowCondition {
         Ok(TableCondition { sql, ..predicate })
     }
 
+    /// SQL for the rows that would match if the `absent` pass-through fields had the wanted values. `None` if the other
+    /// fields are enough to search the rows.
+    pub(super) fn assuming(
+        &self,
+        table: &Schema,
+        absent: &BTreeSet<String>,
+    ) -> Result<Option<String>, RowsError> {
+        let mut expr = self.expr.clone();
+        if assume_matching(&mut expr, absent) != Some(false) {
+            return Ok(None);
+        }
+        self.translate(&expr, table, &BTreeMap::new(), &mut TableCondition::default()).map(Some)
+    }
+
     fn translate(
         &self,
         expr: &Expr,
@@ -181,10 +195,8 @@ impl RowCondition {
                 let sql = if all.is_empty() { "FALSE".to_owned() } else { format!("({})", all.join(" OR ")) };
 
                 if counterpart_path(path).is_some() {
-                    predicate.compared_columns.extend(columns.iter().map(|column| column.sql.clone()));
-                }
-                if matches!(path, [parent, _] if parent.value == "kept") {
-                    predicate.kept_conditions.insert(sql.clone());
+                    let columns = Vec::from_iter(columns.iter().map(|column| column.sql.clone()));
+                    predicate.compared_fields.insert(dotted_name(path), columns);
                 }
 
                 Ok(sql)
@@ -196,6 +208,30 @@ impl RowCondition {
                     ControlFlow::Continue(()) => Ok(format!("({expr})")),
                 }
             }
+        }
+    }
+}
+
+/// Replaces the comparisons of `absent` pass-through fields by TRUE. Returns whether the condition can be searched
+/// without the absent fields: AND needs both sides, and OR needs one. `None` if it compares no field.
+fn assume_matching(expr: &mut Expr, absent: &BTreeSet<String>) -> Option<bool> {
+    match expr {
+        Expr::Nested(inner) => assume_matching(inner, absent),
+        Expr::BinaryOp { left, op: op @ (BinaryOperator::And | BinaryOperator::Or), right } => {
+            match (assume_matching(left, absent), assume_matching(right, absent)) {
+                (Some(left), Some(right)) if *op == BinaryOperator::And => Some(left && right),
+                (Some(left), Some(right)) => Some(left || right),
+                (left, right) => left.or(right),
+            }
+        }
+        _ => {
+            let (path, _) = equality(expr).filter(|(path, _)| counterpart_path(path).is_some())?;
+            let name = dotted_name(path);
+            let is_absent = absent.contains(&name);
+            if is_absent && name.starts_with(KEPT_PREFIX) {
+                *expr = Expr::value(Value::Boolean(true));
+            }
+            Some(!is_absent)
         }
     }
 }

@@ -15,7 +15,7 @@ use futures::StreamExt;
 use starling_rows::RowsError;
 use starling_strings::sql_string;
 
-use super::condition::{RowCondition, TableCondition, refusal};
+use super::condition::{KEPT_PREFIX, RowCondition, TableCondition, refusal};
 use super::missing::parse_condition;
 use super::query::{context, files_table};
 use super::requests::{InferenceLogRows, fields_of};
@@ -36,7 +36,7 @@ pub struct SearchResult {
     /// For each table in which a compared column has hashes of an unknown key: the number of those rows, and the first
     /// and the last time.
     pub with_lost_key: Vec<(u64, i64, i64)>,
-    /// The principals of the jobs with a run that has no value in any compared field.
+    /// The principals of the jobs with a run that has no value in a field that the condition needs.
     pub unsearched_jobs: BTreeSet<String>,
 }
 
@@ -259,7 +259,8 @@ impl SearchResult {
         Ok(parse_condition(rows, &predicate.sql)?)
     }
 
-    /// Notes the jobs whose input had none of the compared fields, because any of their rows may be about the person.
+    /// Notes the jobs whose input did not have a field that the condition needs, because their rows may be about the
+    /// person.
     async fn add_unsearched_jobs(
         &mut self,
         rows: &DataFrame,
@@ -267,24 +268,37 @@ impl SearchResult {
         predicate: &Expr,
     ) -> Result<(), RowsError> {
         let schema = rows.schema().inner();
-        let TableCondition { kept_conditions, compared_columns, .. } = condition.for_table(schema)?;
-        if kept_conditions.is_empty() {
+        let compared_fields = condition.for_table(schema)?.compared_fields;
+        if !compared_fields.keys().any(|name| name.starts_with(KEPT_PREFIX)) {
             return Ok(());
         }
 
-        // Finds the runs with a row that would match if its pass-through fields had the wanted values.
-        let assumed = BTreeMap::from_iter(kept_conditions.into_iter().map(|part| (part, "TRUE".to_owned())));
-        let may_match = parse_condition(rows, &condition.with_parts(schema, &assumed)?.sql)?;
-        let mut runs = job_runs(rows, may_match.and(predicate.clone().is_not_true())).await?;
-
-        if !runs.is_empty() && !compared_columns.is_empty() {
-            let has_value = Vec::from_iter(compared_columns.iter().map(|sql| format!("({sql} IS NOT NULL)")));
-            let has_value = parse_condition(rows, &has_value.join(" OR "))?;
-            let searched = job_runs(rows, has_value).await?;
-            runs.retain(|run| !searched.contains(run));
+        let runs = job_runs(rows, lit(true)).await?;
+        if runs.is_empty() {
+            return Ok(());
         }
 
-        self.unsearched_jobs.extend(runs.into_iter().map(|[principal, _]| principal));
+        let mut absent_fields: BTreeMap<[String; 2], BTreeSet<String>> = BTreeMap::new();
+        for (name, columns) in compared_fields {
+            let has_value = columns
+                .iter()
+                .fold("FALSE".to_owned(), |sql, column| format!("{sql} OR ({column} IS NOT NULL)"));
+            let has_value = parse_condition(rows, &has_value)?;
+            let with_value = job_runs(rows, has_value).await?;
+            for run in runs.difference(&with_value) {
+                absent_fields.entry(run.clone()).or_default().insert(name.clone());
+            }
+        }
+
+        // Finds the runs with a row that would match if their absent fields had the wanted values.
+        let distinct: BTreeSet<BTreeSet<String>> = absent_fields.values().cloned().collect();
+        for absent in distinct {
+            let Some(sql) = condition.assuming(schema, &absent)? else { continue };
+            let may_match = parse_condition(rows, &sql)?.and(predicate.clone().is_not_true());
+            let mut unsearched = job_runs(rows, may_match).await?;
+            unsearched.retain(|run| absent_fields.get(run) == Some(&absent));
+            self.unsearched_jobs.extend(unsearched.into_iter().map(|[principal, _]| principal));
+        }
         Ok(())
     }
 
