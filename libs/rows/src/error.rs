@@ -108,6 +108,8 @@ pub enum RowsError {
 
 const NO_COLUMN_REMEDIES: &str = "add it to the table, leave out a column of the input with `keep` (--keep), or choose the outputs with `outputs` (--map-output in `starling run`)";
 
+pub(crate) const LONG_INTEGERS: &str = "integers that need more than 64 bits are read as strings; in SQL, quote the number, as in `id = '123'`, and to compare by size, write `CAST(id AS DECIMAL(38)) > '123'`";
+
 impl RowsError {
     /// Lets the description name a column, unless that name may really be row data from a file without a header.
     pub fn naming_column(self, may_be_value: impl Fn(&String) -> bool) -> Self {
@@ -226,6 +228,14 @@ pub(crate) fn is_transient(error: &(dyn Error + 'static)) -> bool {
     false
 }
 
+/// Whether the message of a failed cast is about the string of an integer that 64 bits cannot hold.
+fn quotes_long_integer(message: &str) -> bool {
+    let quoted = message.strip_prefix("Cannot cast string '").and_then(|rest| rest.split_once('\''));
+    quoted.is_some_and(|(value, rest)| {
+        rest.contains("Int64") && value.parse::<i128>().is_ok() && value.parse::<i64>().is_err()
+    })
+}
+
 impl From<io::Error> for RowsError {
     fn from(error: io::Error) -> Self {
         match error.kind() {
@@ -240,6 +250,9 @@ impl From<ArrowError> for RowsError {
         match error {
             ArrowError::IoError(_, error) => error.into(),
             ArrowError::ExternalError(inner) => Self::unwrapped(inner),
+            ArrowError::CastError(message) if quotes_long_integer(&message) => {
+                Self::quoting(LONG_INTEGERS, format!("{message}: {LONG_INTEGERS}"))
+            }
             other => Self::unusable(other),
         }
     }

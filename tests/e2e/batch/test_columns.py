@@ -156,6 +156,14 @@ class KeptValues(unittest.TestCase):
         expected = row | as_text | {"user": row["user"] | as_text, "y": 1}
         self.assertEqual(pyarrow.parquet.read_table(folder / "scores.parquet").to_pylist(), [expected])
 
+    def test_a_condition_on_ids_of_more_than_64_bits_is_refused_with_one_that_works(self):
+        long_id = "92345678901234567891"
+        table = f"id,fee\n{long_id},1\n5,2\n"
+        for condition in ("id > 9000000000000000000", "id = 92345678901234567890", "id IN (92345678901234567890, 5)"):
+            self.assertIn("CAST(id AS DECIMAL(38)) >", run("fee", table, "--where", condition, code=2)[1])
+        for condition in (f"id = '{long_id}'", "CAST(id AS DECIMAL(38)) > '92345678901234567890'"):
+            self.assertEqual([row["id"] for row in rows("fee", table, "--where", condition)[0]], [long_id])
+
     def test_only_what_a_spreadsheet_could_run_gets_an_apostrophe(self):
         plain, formulas = ["-ve", "@name", "+1 (555) 123 x4", "-Kx_9w=="], ["=1+1", "@SUM(A1)", "-2+cmd|x"]
         lines = "".join(json.dumps({"@id": value, "fee": 1}) + "\n" for value in plain + formulas)

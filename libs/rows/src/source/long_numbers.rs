@@ -5,20 +5,24 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::AsArray as _;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Float64Type, Schema};
-use datafusion::common::Result;
 use datafusion::common::tree_node::{Transformed, TreeNode as _};
+use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{
     ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility,
 };
 
 use crate::RowsError;
 use crate::column::ColumnTraits;
+use crate::error::LONG_INTEGERS;
 use crate::typing::may_be_rounded;
 
 /// Makes `expr` fail if it reads a rounded integer from `table`. The values decide, because a column whose long numbers
 /// are fractions is fine as floats.
 pub(super) fn check_in(expr: Expr, table: &Schema) -> Result<Expr> {
     let checked = expr.transform_up(|expr| {
+        if compares_strings_with_rounded(&expr, table) {
+            return Err(RowsError::Refused(LONG_INTEGERS.to_owned()).into());
+        }
         let found = expr.try_as_col().and_then(|column| table.fields().find(&column.name));
         Ok(match found {
             Some((_, field))
@@ -32,6 +36,24 @@ pub(super) fn check_in(expr: Expr, table: &Schema) -> Result<Expr> {
         })
     })?;
     Ok(checked.data)
+}
+
+/// SQL reads an integer of more than 64 bits as a float, which would also equal the neighbouring ids.
+fn compares_strings_with_rounded(expr: &Expr, table: &Schema) -> bool {
+    let operands: Vec<&Expr> = match expr {
+        Expr::BinaryExpr(binary) => vec![&*binary.left, &*binary.right],
+        Expr::Between(between) => vec![&*between.expr, &*between.low, &*between.high],
+        Expr::InList(in_list) => in_list.list.iter().chain([&*in_list.expr]).collect(),
+        _ => return false,
+    };
+
+    let has_strings = operands.iter().filter_map(|operand| operand.try_as_col()).any(|column| {
+        table.field_with_name(&column.name).is_ok_and(|field| field.data_type() == &DataType::Utf8)
+    });
+    has_strings
+        && operands.iter().any(|operand| {
+            matches!(operand, Expr::Literal(ScalarValue::Float64(Some(number)), _) if may_be_rounded(*number))
+        })
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
