@@ -104,7 +104,9 @@ def reduced_copy(results: Any) -> Any:
         reduced.remove_data()
     # That leaves the targets of formulas and of MNLogit, the residuals of GEE, and groups and exposures.
     caches = (data._cache, inner._cache, getattr(inner, "cov_kwds", None) or {})
-    for values in (vars(model), vars(data), vars(inner), *caches):
+    # Zero-inflated models have further models inside.
+    parts = [part for one in filter(holds_rows, vars(model).values()) for part in (vars(one), vars(one.data))]
+    for values in (vars(model), vars(data), vars(inner), *caches, *parts):
         values.update({name: None for name, value in values.items() if row_count(value) == count})
     model.exog, data.orig_exog = blank_row, columns
     return reduced

@@ -270,10 +270,10 @@ def test_a_formula_is_uploaded_without_its_rows(pickled, kind):
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("kind", ["OLS", "GLM", "Logit", "MNLogit"])
+@pytest.mark.parametrize("kind", ["OLS", "GLM", "Logit", "MNLogit", "ZeroInflatedPoisson"])
 def test_results_of_arrays_are_uploaded_without_their_rows(pickled, kind):
     random = np.random.default_rng(0)
-    rows, targets = sm.add_constant(random.random((9000, 2))), random.integers(0, 2, 9000)
+    rows, targets = sm.add_constant(random.random((12_000, 2))), random.integers(0, 2, 12_000)
     fitted = getattr(sm, kind)(targets, rows).fit()
     written = pickled(fitted)
     assert len(written) < len(targets)
