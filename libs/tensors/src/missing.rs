@@ -38,7 +38,8 @@ pub const STRINGS_PARAMETER: &str = "starling_mlflow_strings";
 /// than their inputs hold, for a model that validates its rows itself.
 pub const SENT_INPUT: &str = "starling_sent";
 /// Parameter of a logged row that lacks an input because of `drop`. It has the names in that list, separated by commas.
-/// The list can change later, and a downstream model adds its own names to it.
+/// The list can change later, and a downstream model adds its own names to it. It also has [`SENT_INPUT`] if the log
+/// omits an original of another field.
 pub const DROPPED_PARAMETER: &str = "starling_dropped";
 pub const NULL_REFUSED: &str =
     "data has a null; a missing value is NaN in floats, and other types cannot represent one";

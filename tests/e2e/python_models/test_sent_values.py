@@ -195,6 +195,16 @@ class SentValues(unittest.TestCase):
         self.assertEqual(json.loads(rows[2]["starling_sent"]), {"member": "yes"})
         self.assertNotIn("1,200", str(rows))
 
+    def test_a_replay_leaves_out_a_row_whose_original_is_not_logged(self) -> None:
+        node.run("model", "push", "objects", folder / "sent")
+        node.apply("Model", "objects", {"capture": {"drop": ["customer?"]}})
+        for row in {"anything": {"a": 1}}, {"anything": "007"}, {"total": 1}:
+            self.assertEqual(predict("objects", row)[0], 200)
+        logged("objects", 3)
+        compared = node.attempt("compare", "objects", "v1", "v1", "--trust-code")
+        self.assertIn("the same 2 rows", compared.stdout)
+        self.assertIn("needs values as they were sent", compared.stderr)
+
     @pytest.mark.long
     def test_required_fields_may_still_be_sent_as_columns(self):
         code = "import pydantic\nclass Row(pydantic.BaseModel):\n    a: int\n    b: int\nsample = {'a': 1, 'b': 2}\n"
@@ -224,7 +234,8 @@ class SentValues(unittest.TestCase):
         code = CODE.replace('(value.strip(" $").replace(",", "") or 0)', '(value.strip(" $").replace(",", "") or 7)')
         node.run("model", "push", "replayed", model("changed", code.replace('value.split(",")', "[value]")))
         report = node.run("compare", "replayed", "v1", "v2", "--trust-code")
-        self.assertIn(f"the same {len(ACCEPTED)} rows", report)
+        # The log omits the two originals that are objects.
+        self.assertIn(f"the same {len(ACCEPTED) - 2} rows", report)
         self.assertRegex(report, r"got +2 \(")
 
     @pytest.mark.long

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use starling_domain::models::DataType;
 use starling_engine::batching::request_rows::{broadcast_row_count, repeat_single_rows};
 use starling_engine::error::bounded;
-use starling_engine::message_tensors::{MessageTensor, inputs, outputs};
+use starling_engine::message_tensors::{self, MessageTensor, inputs, outputs};
 use starling_engine::named_columns::to_listed_form;
 use starling_engine::parameters::{self, MAPPED};
 use starling_engine::tensor::absent_keys;
@@ -99,6 +99,12 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
     let values = redactor.values(&captured.version, &request, response.as_ref(), notes, candidates);
     let Prediction { rows, inputs, outputs, kept, .. } = redactor.without_revealing_inputs(&captured, values);
     let mut logged = Prediction { inputs, outputs, kept, ..without_values(&captured, rows, &redactor) };
+    if redactor.rules.filters_originals()
+        && let Some(index) = request.inputs.iter().position(|tensor| tensor.name == SENT_INPUT)
+        && let Some(raw) = message_tensors::input(&request, index).raw
+    {
+        logged.parameters.extend(redactor.rules.lost_originals_parameter(&raw));
+    }
     if let Some((list, rules)) = captured.list.as_ref().zip(schema.ranking.as_ref()) {
         list_rows::add_items(&mut logged, list, &rules.items, &captured.rules, &redactor);
         list_rows::broadcast_rows(&mut logged, list, &captured.version);

@@ -12,6 +12,7 @@ use starling_proto::record::entry::Entry as OneOf;
 use starling_proto::record::{Entry, JoinedPredictions, Prediction, Tensor};
 use starling_serving::inference_log::{CaptureEntry, Captured, Column, MessageCopy};
 use starling_tensors::bytes_elements;
+use starling_tensors::missing::SENT_INPUT;
 
 use super::entry::{Redactor, entry, without_values};
 use super::hashing::Hasher;
@@ -131,6 +132,8 @@ fn needs_no_conversion(captured: &Captured, inputs: &[Column], rules: &ResolvedR
     rules.has_rows
         && !captured.version.schema.has_respelled_inputs()
         && !inputs.is_empty()
+        // Each request is marked if it loses an original.
+        && !(rules.filters_originals() && inputs.iter().any(|input| input.name == SENT_INPUT))
         && inputs.iter().all(has_logged_type)
 }
 

@@ -13,7 +13,7 @@ use starling_serving::inference_log::CaptureRules;
 use starling_serving::routing::routing_table::RoutedVersion;
 use starling_tensors::bytes_elements;
 use starling_tensors::json_text::{Json, JsonKind};
-use starling_tensors::missing::DROPPED_PARAMETER;
+use starling_tensors::missing::{DROPPED_PARAMETER, SENT_INPUT};
 
 use super::names::{self, NameSet};
 
@@ -98,6 +98,22 @@ impl ResolvedRules {
     /// The parameter by which a replay distinguishes a dropped input from one that the caller has left out.
     pub(super) fn dropped_parameter(&self) -> Option<(String, InferParameter)> {
         Some((DROPPED_PARAMETER.to_owned(), InferParameter::text(self.drop_list.as_deref()?)))
+    }
+
+    /// Replaces [`Self::dropped_parameter`] if the log omits an original of a field that is not dropped. A replay would
+    /// otherwise take that field for absent. `raw` is the contents of `starling_sent`.
+    pub(super) fn lost_originals_parameter(&self, raw: &[u8]) -> Option<(String, InferParameter)> {
+        let mut originals =
+            bytes_elements::slices(raw).flat_map(|row| Json::parse(row).unwrap_or(Json::NULL).entries());
+        let is_lost =
+            originals.any(|(name, value)| !self.dropped.has(&name) && self.hides_original(&name, value));
+        let names = Vec::from_iter(self.drop_list.as_deref().into_iter().chain([SENT_INPUT]));
+        is_lost.then(|| (DROPPED_PARAMETER.to_owned(), InferParameter::text(names.join(","))))
+    }
+
+    /// Whether the log has `starling_sent`, but without some of its originals.
+    pub(super) fn filters_originals(&self) -> bool {
+        self.hides_values && self.inputs.contains_key(SENT_INPUT)
     }
 
     /// Takes the contents of `starling_sent`, which repeats the values of other inputs, and removes the hidden fields

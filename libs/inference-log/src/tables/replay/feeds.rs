@@ -19,7 +19,7 @@ use starling_rows::RowsError;
 use starling_rows::compare::own_input_name;
 use starling_rows::mapping::InputColumns;
 use starling_rows::model::{ColumnSpec, Element, PARAMETERS_INPUT, RowModel};
-use starling_tensors::missing::DROPPED_PARAMETER;
+use starling_tensors::missing::{DROPPED_PARAMETER, SENT_INPUT};
 use starling_tensors::names::{are_same_name, letters};
 
 use super::requests::Request;
@@ -290,6 +290,10 @@ impl Feed<'_> {
         let name = own_input_name(&self.input.name);
         let was_dropped =
             || drop_list.is_some_and(|list| list.split(',').any(|dropped| covers(dropped, name)));
+        if name == SENT_INPUT && was_dropped() {
+            return Err(SkipReason::Originals);
+        }
+
         let was_sent = self.nullable_since.is_some_and(|since| sent_at >= Some(since));
         match merged_arrays.iter().position(|values| rows.clone().any(|row| values.is_valid(row))) {
             Some(index)

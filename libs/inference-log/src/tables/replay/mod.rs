@@ -109,6 +109,8 @@ impl SkippedRows {
 enum SkipReason {
     #[error("needs the input '{0}', for which logged requests have no value")]
     Input(String),
+    #[error("needs values as they were sent, and `capture` has kept some out of the inference log")]
+    Originals,
     #[error("needs all rows of a request, and some have been erased from the inference log")]
     ErasedRows,
     #[error("needs all rows of a request, and a replay reads at most {} rows", requests::ROWS_MAX)]
