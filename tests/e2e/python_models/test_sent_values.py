@@ -103,6 +103,17 @@ def predict_row(row: Row, params):
     return {"premium": params["k"] * row.age * (30 if row.smoker else 10)}
 """
 
+ECHO = """
+from pydantic import BaseModel
+class Row(BaseModel):
+    text: str
+    unused: float = 0
+sample = {"text": "a"}
+independent_rows = True
+def predict_row(row: Row):
+    return {"got": row.text}
+"""
+
 
 def setUpModule():
     global folder, node, service
@@ -194,6 +205,24 @@ class SentValues(unittest.TestCase):
         rows = logged("private", 3)
         self.assertEqual(json.loads(rows[2]["starling_sent"]), {"member": "yes"})
         self.assertNotIn("1,200", str(rows))
+
+    def test_an_upstream_model_gets_the_sent_values_and_only_its_log_has_them(self) -> None:
+        node.run("model", "push", "upstream", folder / "sent")
+        node.apply("Model", "upstream", {"capture": {}})
+        node.run("model", "push", "downstream", model("downstream", ECHO))
+        inputs = {"text": {"model": "upstream", "output": "got"}}
+        node.apply("Model", "downstream", {"inputs": inputs, "capture": {"drop": ["member?"]}})
+        rows = [{"total": "$1,200", "member": "yes"}, {}]
+        for row, result in zip(rows, expected(rows), strict=True):
+            self.assertEqual(predict("downstream", row), (200, result))
+        self.assertEqual(predict("downstream", {"unused": 1}), (200, *expected([{}])))
+        self.assertEqual(json.loads(logged("upstream", 3)[0]["starling_sent"]), {"total": "$1,200"})
+        self.assertNotIn("starling_sent", str(logged("downstream", 3)))
+
+        self.assertEqual(predict("downstream", rows), (200, expected(rows)))
+        self.assertEqual(predict("downstream", {"total": [1, 2]}), (200, expected([{"total": 1}, {"total": 2}])))
+        for row in {"total": "much"}, {"unused": "much"}:
+            self.assertEqual(predict("downstream", row)[0], 400)
 
     def test_a_replay_leaves_out_a_row_whose_original_is_not_logged(self) -> None:
         node.run("model", "push", "objects", folder / "sent")

@@ -178,8 +178,9 @@ impl RulesCache {
             let [drop, hash] =
                 [&rules.drop, &rules.hash].map(|declared| names::with_bound_inputs(declared, &routed.schema));
             let extended = CaptureRules { drop, hash, ..CaptureRules::clone(rules) };
-            // Another version may take what was sent, in a replay.
-            let forms = InputForms { takes_sent: routed.schema.takes_sent, ..InputForms::default() };
+            // Another version may take what was sent, in a replay. An upstream model logs its own originals.
+            let takes_sent = routed.schema.takes_sent && !routed.schema.has_lookups();
+            let forms = InputForms { takes_sent, ..InputForms::default() };
             let signature = forms.complete(&routed.version.signature);
             let resolved = ResolvedRules::new(&extended, &signature, &routed.schema.matrices);
             (Arc::downgrade(rules), Arc::downgrade(routed), resolved)

@@ -5,11 +5,15 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use starling_engine::error::RunFault;
-use starling_engine::message_tensors::{self, cast_input, retain_inputs};
+use starling_engine::message_tensors::{self, cast_input, push_input, retain_inputs};
 use starling_engine::parameters::is_for_server;
+use starling_engine::tensor::input_rules::require_read;
 use starling_engine::tensor::written_parameters;
 use starling_engine::{InferError, named_columns};
 use starling_proto::inference::ModelInferRequest;
+use starling_tensors::json_text::Json;
+use starling_tensors::missing::SENT_INPUT;
+use starling_tensors::{DataType, bytes_elements};
 
 use super::fetch::{FetchContext, Fetched, Task};
 use super::fill::{InputSources, takes};
@@ -114,6 +118,7 @@ fn request_for(
     upstream: &Upstream,
     sent: &ModelInferRequest,
     schema: &RequestSchema,
+    rows: usize,
 ) -> Result<ModelInferRequest, InferError> {
     let mut request = ModelInferRequest {
         model_name: model.to_owned(),
@@ -137,7 +142,7 @@ fn request_for(
     }
     retain_inputs(&mut request, |name| upstream.field_for(name).is_some());
     for index in 0..request.inputs.len() {
-        let sent_type = starling_tensors::DataType::from_name(&request.inputs[index].datatype);
+        let sent_type = DataType::from_name(&request.inputs[index].datatype);
         let own_type = upstream.field_for(&request.inputs[index].name).and_then(|field| field.data_type);
         if let Some((from, to)) = sent_type.zip(own_type).filter(|(from, to)| from != to)
             && wider(from, to).is_some()
@@ -145,7 +150,50 @@ fn request_for(
             cast_input(&mut request, index, to);
         }
     }
+
+    // A lookup would take a value that does not convert for a gap, and fill it.
+    let is_looked_up = |name: &str| upstream.field_for(name).is_some_and(|field| field.looked_up.is_some());
+    require_read(
+        request.inputs.iter().filter(|input| !input.parameters.is_empty() && is_looked_up(&input.name)),
+    )?;
+    if upstream.takes_sent() {
+        add_originals(&mut request, upstream, sent, rows);
+    }
     Ok(request)
+}
+
+/// Adds [`SENT_INPUT`] with the originals of the fields that the upstream model gets, under its names for them. It is
+/// left out if there are none, unless nothing else would show the number of rows.
+fn add_originals(
+    request: &mut ModelInferRequest,
+    upstream: &Upstream,
+    sent: &ModelInferRequest,
+    rows: usize,
+) {
+    let index = sent
+        .inputs
+        .iter()
+        .position(|input| input.name == SENT_INPUT && input.datatype == DataType::Bytes.name());
+    let all = index.and_then(|index| message_tensors::input(sent, index).raw).unwrap_or_default();
+    if all.is_empty() && !request.inputs.is_empty() {
+        return;
+    }
+
+    let mut objects = bytes_elements::slices(&all);
+    let mut is_needed = request.inputs.is_empty();
+    let mut raw = Vec::new();
+    for _ in 0..rows {
+        let object = objects.next().and_then(|text| Json::parse(text).ok()).unwrap_or(Json::NULL);
+        let entries = Vec::from_iter(object.entries().filter_map(|(name, value)| {
+            let key = serde_json::Value::from(upstream.field_for(&name)?.name.as_str());
+            Some(format!("{key}:{}", value.text()))
+        }));
+        is_needed |= !entries.is_empty();
+        bytes_elements::push(&mut raw, format!("{{{}}}", entries.join(",")).as_bytes());
+    }
+    if is_needed {
+        push_input(request, SENT_INPUT, DataType::Bytes, vec![rows as i64], raw.into());
+    }
 }
 
 impl Task<'_> {
@@ -192,15 +240,15 @@ impl InputSources<'_> {
             ..(*context).clone()
         };
         let contexts = Vec::from_iter(contexts.iter().map(for_upstream));
+        let rows = task.ids.len();
         let request = if upstream.schema.is_some() && downstream.depth < LINE_MAX {
-            request_for(model, upstream, sent, &routed.model.schema)
+            request_for(model, upstream, sent, &routed.model.schema, rows)
         } else {
             Err(InferError::Unavailable(
                 "the model or its version does not exist, or the bindings form a cycle or too long a line"
                     .to_owned(),
             ))
         };
-        let rows = task.ids.len();
         let priority = sent.parameters.get(PRIORITY).and_then(|priority| priority.as_unsigned());
         let fetched = match request {
             Ok(request) => {

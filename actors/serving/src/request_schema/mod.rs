@@ -116,7 +116,8 @@ pub struct RequestSchema {
     /// Whether the main version takes any number of rows.
     pub batchable: bool,
     pub main: MainInputs,
-    /// Whether requests get [`SENT_INPUT`]. With lookups they never do, because it could replace a looked-up value.
+    /// Whether requests get [`SENT_INPUT`]. With lookups it is only for upstream models, because it could replace a
+    /// looked-up value.
     pub takes_sent: bool,
     /// Set only in a node's own schema, not in one from the admin API.
     pub ranking: Option<RankRules>,
@@ -285,8 +286,10 @@ impl RequestSchema {
         schema.main = MainInputs::new(main, &schema, others, &declared);
         schema.declare(declared);
         schema.build_indexes();
-        schema.takes_sent = !schema.has_lookups
-            && versions.iter().any(|(role, version)| *role > Role::Idle && version.input_forms.takes_sent);
+        if !schema.has_lookups {
+            schema.takes_sent =
+                versions.iter().any(|(role, version)| *role > Role::Idle && version.input_forms.takes_sent);
+        }
         if schema.versions_differ {
             schema.join_spellings(versions);
         }

@@ -57,6 +57,10 @@ impl Upstream {
         self.sends.as_ref().is_none_or(|sends| sends.iter().any(|it| are_same_name(it, name)))
     }
 
+    pub(crate) fn takes_sent(&self) -> bool {
+        self.schema.as_ref().is_some_and(|schema| schema.takes_sent)
+    }
+
     /// The fields that the model may get.
     pub fn fields(&self) -> impl Iterator<Item = &RequestField> {
         self.schema.iter().flat_map(|schema| &schema.fields).filter(|field| self.gets(field))
@@ -94,6 +98,7 @@ impl RequestSchema {
 
     /// `presence` is the strictest one of the inputs that the upstream model provides.
     pub(super) fn declare_upstream(&mut self, upstream: &Upstream, presence: Presence) {
+        self.takes_sent |= upstream.takes_sent();
         let similar: NameIndex = self.fields.iter().map(|field| field.name.as_str()).collect();
         for theirs in upstream.fields() {
             let known = self.position(&theirs.name).or_else(|| similar.find(&theirs.name));

@@ -177,10 +177,13 @@ fn read_as_written(
         table.prefers_exact_names = true;
         read_json(body, table, schema, dialect).map_err(|_| error)
     });
-    // A list for a required single value is a column, also if the model's validators might have taken it.
+    // A list for a required single value is a column, also if the model's validators might have taken it. The
+    // default of an upstream model's output makes even its required fields optional.
     let is_column = |(name, value): Entry<'_>| {
         value.kind() == JsonKind::List
-            && schema.field(&name).is_some_and(|field| field.presence != Presence::Optional)
+            && schema
+                .field(&name)
+                .is_some_and(|field| field.presence != Presence::Optional || schema.has_lookups())
     };
     let has_list = match &as_rows {
         Ok(rows) => {

@@ -544,7 +544,9 @@ impl<'s, 'j> JsonTable<'s, 'j> {
         let described = schema.fields.get(index);
         let column =
             type_in(schema, index).map(|(data_type, shape)| JsonColumn::new(data_type, shape, is_lenient));
-        SentField::new(name, described, column, schema.takes_sent)
+        let takes_sent = schema.takes_sent
+            && (!schema.has_lookups() || described.is_some_and(|field| field.is_for_upstream));
+        SentField::new(name, described, column, takes_sent)
     }
 
     pub(super) fn index_of(&self, name: &str, row: Option<usize>) -> Result<usize, String> {
