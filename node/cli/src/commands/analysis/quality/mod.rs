@@ -189,6 +189,7 @@ fn versions(versions: &[QualityGroup], names: &[&str]) -> Vec<String> {
 fn classes(versions: &[QualityGroup], is_wanted: bool) -> Vec<String> {
     let names = ["precision", "recall", "f1", "auc", "averagePrecision"];
     let mut rows = Vec::new();
+    let mut notes = Vec::new();
     if is_wanted {
         for version in versions {
             for class in &version.classes {
@@ -201,13 +202,23 @@ fn classes(versions: &[QualityGroup], is_wanted: bool) -> Vec<String> {
                     names.map(|name| estimate(class.metrics.iter().find(|metric| metric.name == name))),
                 );
                 rows.push(cells);
+
+                // The reasons that hold for the whole version are above the table.
+                let own = class
+                    .metrics
+                    .iter()
+                    .filter(|metric| version.metrics.iter().all(|it| it.unknown != metric.unknown));
+                notes.extend(reasons(
+                    &format!("{}, class {}", version.version, class.name.escape_debug()),
+                    own,
+                ));
             }
         }
     }
     if rows.is_empty() {
         Vec::new()
     } else {
-        output::table_lines(&[&["class", "version", "labeled"][..], &names].concat(), rows)
+        [output::table_lines(&[&["class", "version", "labeled"][..], &names].concat(), rows), notes].concat()
     }
 }
 
@@ -338,6 +349,8 @@ fn percent(share: f64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use starling_proto::admin::ClassQuality;
+
     use super::*;
 
     fn group(segment_value: &str, auc: Option<f64>) -> QualityGroup {
@@ -353,6 +366,19 @@ mod tests {
             metrics: vec![QualityMetric { name: "auc".to_owned(), value: auc, low, high, unknown }],
             ..QualityGroup::default()
         }
+    }
+
+    #[test]
+    fn a_class_has_the_reasons_that_its_version_lacks() {
+        let mut version = group("", None);
+        let mut metrics = version.metrics.clone();
+        metrics.push(QualityMetric {
+            name: "recall".to_owned(),
+            unknown: "too few".to_owned(),
+            ..QualityMetric::default()
+        });
+        version.classes.push(ClassQuality { name: "rare".to_owned(), metrics, ..ClassQuality::default() });
+        assert_eq!(classes(&[version], true)[2..], ["v1, class rare: recall unknown: too few"]);
     }
 
     #[test]
