@@ -56,6 +56,18 @@ pub struct KnownCategories {
     by_trimmed: HashMap<Box<[u8]>, Option<Box<[u8]>>>,
     /// The categories that spell a boolean or a number. `None` if several spell the same one.
     by_value: HashMap<CellValue, Option<Box<[u8]>>>,
+    /// The categories without case and spaces. Empty if these tell any two of them apart, as in short codes.
+    folded: HashSet<String>,
+}
+
+/// `None` for a text that is too long to be a respelled category.
+fn without_case_and_spaces(text: &[u8]) -> Option<String> {
+    const BYTES_MAX: usize = 256;
+    if text.len() > BYTES_MAX {
+        return None;
+    }
+    let letters = str::from_utf8(text).ok()?.chars().filter(|letter| !letter.is_whitespace());
+    Some(letters.flat_map(char::to_lowercase).collect())
 }
 
 impl From<Vec<String>> for KnownCategories {
@@ -79,7 +91,14 @@ impl<'a> FromIterator<&'a [u8]> for KnownCategories {
                     .or_insert_with(|| Some(category.clone()));
             }
         }
-        Self { exact, by_trimmed, by_value }
+
+        let mut folded = HashSet::default();
+        let are_distinct =
+            exact.iter().filter_map(|category| without_case_and_spaces(category)).all(|it| folded.insert(it));
+        if !are_distinct {
+            folded = HashSet::default();
+        }
+        Self { exact, by_trimmed, by_value, folded }
     }
 }
 
@@ -88,6 +107,12 @@ impl KnownCategories {
     /// value.
     pub fn is_unknown(&self, element: &[u8]) -> bool {
         !(self.exact.contains(element) || element.is_empty() || element == MISSING_TEXT)
+    }
+
+    /// Whether an element is unknown only because of its case or its spaces.
+    pub fn is_respelled(&self, element: &[u8]) -> bool {
+        self.is_unknown(element)
+            && without_case_and_spaces(element).is_some_and(|it| self.folded.contains(&it))
     }
 
     /// Returns the category or missing value that a cell stands for, or else the cell itself.
@@ -143,6 +168,15 @@ mod tests {
             [true, false].map(|accepts_missing| known.resolve(b"NA", Cells::OfText, accepts_missing));
         assert_eq!(of_word, [MISSING_TEXT, b"NA"]);
         assert!(known.is_unknown(b"private") && !known.is_unknown(MISSING_TEXT));
+    }
+
+    #[test]
+    fn a_category_is_respelled_unless_case_or_spaces_tell_categories_apart() {
+        let known = KnownCategories::from(["paid", "New York", "été"].map(String::from).to_vec());
+        assert!(["Paid", "paid ", "newyork", "ÉTÉ"].iter().all(|text| known.is_respelled(text.as_bytes())));
+        assert!(!["paid", "Boston", ""].iter().any(|text| known.is_respelled(text.as_bytes())));
+        let codes = KnownCategories::from(["aB", "Ab", "cd"].map(String::from).to_vec());
+        assert!(!codes.is_respelled(b"CD"));
     }
 
     #[test]

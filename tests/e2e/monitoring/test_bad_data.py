@@ -213,6 +213,23 @@ class Values(BadDataTest):
             while time.monotonic() - started < 1.1:
                 send_rows(1)
 
+    def test_a_respelled_category_is_found_from_the_start_and_a_long_tail_is_not(self) -> None:
+        node = self.start(speedup=60)
+        pipeline = make_pipeline(OneHotEncoder(handle_unknown="ignore"), LinearRegression())
+        file = Path(self.enterContext(tempfile.TemporaryDirectory())) / "plans.joblib"
+        joblib.dump(pipeline.fit(pd.DataFrame({"plan": ["paid", "free"]}), [1, 0]), file)
+        node.run("model", "push", "plans", file)
+
+        def found() -> dict[str, str]:
+            for _ in range(25):
+                send(node, "plans", {"plan": random.choice(["Paid", "free"])}, agent="respelled")
+                send(node, "plans", {"plan": f"custom-{random.random()}"}, agent="tail")
+            return findings(node)
+
+        [(subject, why)] = eventually("the caller is named", found).items()
+        self.assertEqual(subject, "caller plans anonymous/respelled")
+        self.assertRegex(why, r"^`plan` differs from a trained category in case or spaces in \S+ of requests$")
+
     def test_each_mark_is_found_over_each_protocol_and_through_a_release(self):
         random.seed(1)
         kafka = Kafka()

@@ -48,11 +48,12 @@ impl Summed {
         let mut parts = Vec::from_iter(self.problems.iter().take(PROBLEMS_MAX).map(describe));
 
         let changes = self.problems.iter().filter(|problem| is_about_values(problem.kind()));
-        if let Some(first_s) = changes.map(|problem| problem.since_unix_s).min() {
-            let further = self.further_inputs + self.problems.len().saturating_sub(PROBLEMS_MAX);
-            if further > 0 {
-                parts.push(format!("other inputs that have changed: {}", with_commas(further as u64)));
-            }
+        let further = self.further_inputs + self.problems.len().saturating_sub(PROBLEMS_MAX);
+        if further > 0 {
+            parts.push(format!("other inputs that have changed: {}", with_commas(further as u64)));
+        }
+        let learnable = changes.filter(|problem| problem.kind() != Kind::Respelled);
+        if let Some(first_s) = learnable.map(|problem| problem.since_unix_s).min() {
             let learned = time(first_s.saturating_add(LEARNED_AFTER_S.into()));
             parts.extend(learned.map(|at| format!("if it lasts, it counts as usual from {at}")));
         }
@@ -77,6 +78,7 @@ fn describe(problem: &Problem) -> String {
         Kind::High => "is far above its usual range",
         Kind::Low => "is far below its usual range",
         Kind::NewCategories => "has new categories",
+        Kind::Respelled => "differs from a trained category in case or spaces",
     };
     let share = Unit::Ratio.format_amount(*affected as f64 / (*total).max(1) as f64);
     format!("`{name}` {change} in {share} of requests")

@@ -157,5 +157,6 @@ fn kind_of(mark: Mark) -> Kind {
         Mark::Low => Kind::Low,
         Mark::New => Kind::NewCategories,
         Mark::Stuck => Kind::Stuck,
+        Mark::Respelled => Kind::Respelled,
     }
 }

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use starling_engine::message_tensors;
 use starling_engine::tensor::input_rules::missing_positions;
 use starling_proto::inference::ModelInferRequest;
+use starling_proto::inference::model_infer_request::InferInputTensor;
 use starling_statistics::input_health::Value;
+use starling_tensors::categories::{CELLS_PARAMETER, Cells};
 use starling_tensors::missing::{ABSENT_PARAMETER, MISSING_PARAMETER, MISSING_TEXT};
 use starling_tensors::{DataType, bytes_elements, elements};
 
@@ -109,7 +111,7 @@ impl Layout {
         match (self.inputs[index].1, value) {
             (_, Value::Null)
             | (Content::Numbers, Value::Number(_))
-            | (Content::Texts, Value::Text(_) | Value::Category(_)) => value,
+            | (Content::Texts, Value::Text(_) | Value::Category(_) | Value::Respelled(_)) => value,
             _ => Value::Other,
         }
     }
@@ -139,7 +141,7 @@ fn read_row(
         }
         None => {
             let texts = bytes_elements::slices(raw).skip(first).take(width);
-            texts.map(|text| text_value(&request.inputs[index].name, text, versions)).collect()
+            texts.map(|text| text_value(&request.inputs[index], text, versions)).collect()
         }
     };
 
@@ -154,7 +156,7 @@ fn read_row(
     values
 }
 
-fn text_value(input: &str, text: &[u8], versions: &[Arc<LoadedVersion>]) -> Value {
+fn text_value(input: &InferInputTensor, text: &[u8], versions: &[Arc<LoadedVersion>]) -> Value {
     match text {
         MISSING_TEXT => Value::Null,
         [] => Value::Text(0),
@@ -163,8 +165,17 @@ fn text_value(input: &str, text: &[u8], versions: &[Arc<LoadedVersion>]) -> Valu
             let mut hasher = DefaultHasher::new();
             (text.len(), &text[..text.len().min(HASHED_BYTES_MAX)]).hash(&mut hasher);
             let hash = hasher.finish() as u32;
-            let is_known = versions.iter().any(|version| version.has_category(input, text));
-            if is_known { Value::Category(hash) } else { Value::Text(hash) }
+            let categories = || versions.iter().filter_map(|version| version.known_categories(&input.name));
+            if categories().any(|known| !known.is_unknown(text)) {
+                return Value::Category(hash);
+            }
+
+            // The version itself matches some spellings of a file's cells.
+            let is_cell = input.parameters.contains_key(CELLS_PARAMETER);
+            let is_respelled = categories().any(|known| {
+                known.is_respelled(if is_cell { known.resolve(text, Cells::OfWorkbook, true) } else { text })
+            });
+            if is_respelled { Value::Respelled(hash) } else { Value::Text(hash) }
         }
     }
 }

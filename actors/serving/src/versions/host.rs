@@ -23,6 +23,7 @@ use starling_proto::admin::model_categories_response::Input;
 use starling_proto::admin::{ModelCategoriesResponse, ModelSampleResponse};
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse, ModelStatistics};
 use starling_raft::cluster_node::CriticalGuard;
+use starling_tensors::categories::KnownCategories;
 
 use super::extra_instances::InstanceUse;
 use super::restore::OverflowRequest;
@@ -111,11 +112,10 @@ impl LoadedVersion {
         self.version.example_input.response(&self.version.plan.input_rules)
     }
 
-    /// Whether the model was trained on this text in this input.
-    pub(crate) fn has_category(&self, input: &str, text: &[u8]) -> bool {
-        let index = self.version.effective.inputs.iter().position(|it| it.name == input);
-        let known = index.and_then(|index| self.version.plan.input_rules.categories.get(&index));
-        known.is_some_and(|known| !text.is_empty() && !known.is_unknown(text))
+    /// The texts that the model was trained on in this input.
+    pub(crate) fn known_categories(&self, input: &str) -> Option<&KnownCategories> {
+        let index = self.version.effective.inputs.iter().position(|it| it.name == input)?;
+        self.version.plan.input_rules.categories.get(&index).map(Arc::as_ref)
     }
 
     /// The values that the model knows for each categorical input, and the names of the inputs that it ignores. An

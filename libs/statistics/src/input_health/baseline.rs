@@ -42,7 +42,7 @@ impl Sign {
 pub(super) struct Window {
     pub rows: u8,
     /// Indexed by [`Mark`].
-    pub marked: [u8; 5],
+    pub marked: [u8; MARKS.len()],
     pub rises: u8,
     pub falls: u8,
     pub null_runs: u8,
@@ -87,7 +87,7 @@ pub(super) struct Baseline {
     sign_percent_max: [u8; 3],
     logarithm: Moments,
     /// Each mark's share of a window.
-    shares: [Moments; 5],
+    shares: [Moments; MARKS.len()],
     rises: f32,
     falls: f32,
     /// The share of rows that begin a run of nulls.
@@ -180,6 +180,9 @@ impl Baseline {
     /// The number of the window's rows with this mark beyond its limit. A usual run of nulls counts as one row.
     pub fn excess(&self, window: &Window, mark: Mark) -> f32 {
         let marked = window.count(mark);
+        if mark == Mark::Respelled {
+            return (f32::from(marked) - SHARE_LIMIT_MIN * f32::from(window.rows)).max(0.0);
+        }
         let is_judged = mark != Mark::Stuck || (self.can_be_stuck() && marked == window.rows);
         if self.windows < LEARNING_WINDOWS || !is_judged {
             return 0.0;

@@ -78,7 +78,7 @@ struct Streak {
     windows: u8,
     since_s: u32,
     /// Indexed by [`Mark`].
-    excess: [f32; 5],
+    excess: [f32; MARKS.len()],
 }
 
 /// The state of one input of one caller.
@@ -129,6 +129,7 @@ impl InputWatch {
                 let is_new = categories.add(hash, matches!(value, Value::Category(_)));
                 (is_new && (categories.are_declared || !self.baseline.is_ordered())).then_some(Mark::New)
             }
+            Value::Respelled(_) => Some(Mark::Respelled),
             Value::Other => None,
         };
         if let Some(mark) = mark {
@@ -233,7 +234,7 @@ impl InputWatch {
             let mark = if self.baseline.excess(window, finding.mark) > 0.0 { finding.mark } else { mark };
             *finding = Finding { mark, marked: window.count(mark), rows: window.rows, ..*finding };
         }
-        if now_s - finding.since_s >= LEARNED_AFTER_S {
+        if now_s - finding.since_s >= LEARNED_AFTER_S && finding.mark != Mark::Respelled {
             *self = Self::default();
         } else if self.ordinary_windows >= WINDOWS_IN_A_ROW {
             self.end_finding(now_s);
@@ -245,6 +246,9 @@ impl InputWatch {
         self.ordinary_windows = 0;
         self.draft = self.baseline;
         self.categories.iter_mut().for_each(|categories| categories.draft = Hashes::default());
+        if mark == Mark::Respelled {
+            return;
+        }
         self.routines.retain(|routine| !routine.recurs_in(mark, since_s));
         if self.routines.len() == ROUTINES_MAX {
             self.routines.remove(0);
@@ -257,12 +261,12 @@ impl InputWatch {
 fn rank(value: Value) -> Option<f64> {
     match value {
         Value::Number(number) => Some(number),
-        Value::Text(hash) | Value::Category(hash) => Some(hash.into()),
+        Value::Text(hash) | Value::Category(hash) | Value::Respelled(hash) => Some(hash.into()),
         Value::Null | Value::Other => None,
     }
 }
 
 /// The mark with the most rows. Among equals it is the first.
-fn largest(rows: [f32; 5]) -> Option<Mark> {
+fn largest(rows: [f32; MARKS.len()]) -> Option<Mark> {
     MARKS.into_iter().rev().max_by(|one, other| rows[*one as usize].total_cmp(&rows[*other as usize]))
 }

@@ -26,6 +26,8 @@ pub enum Value {
     Text(u32),
     /// The hash of a text that the model was trained on.
     Category(u32),
+    /// The hash of a text that differs from such a category only in case or spaces.
+    Respelled(u32),
     /// A value that is not compared, such as an image.
     Other,
 }
@@ -38,9 +40,11 @@ pub enum Mark {
     Low,
     New,
     Stuck,
+    /// It needs no baseline, and never becomes usual.
+    Respelled,
 }
 
-const MARKS: [Mark; 5] = [Mark::Null, Mark::High, Mark::Low, Mark::New, Mark::Stuck];
+const MARKS: [Mark; 6] = [Mark::Null, Mark::High, Mark::Low, Mark::New, Mark::Stuck, Mark::Respelled];
 
 /// An input that has had a mark far more often than usual.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

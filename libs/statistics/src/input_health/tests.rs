@@ -286,6 +286,19 @@ fn a_change_during_the_first_five_windows_is_learned() {
 }
 
 #[test]
+fn a_respelled_category_is_found_from_the_start_and_until_its_repair() {
+    let half: Source = |rng, _| if uniform(rng) < 0.5 { Value::Respelled(1) } else { category(2.0) };
+    let stray: Source =
+        |rng, _| if uniform(rng) < 0.01 { Value::Respelled(1) } else { category(zipf(rng, 2.0)) };
+    let mut simulation = Simulation::new(1, 20, 1);
+    assert_eq!(simulation.run(0..5 * MINUTE_S, &[half]), [(0, Mark::Respelled, 0)]);
+    assert_eq!(simulation.run(5 * MINUTE_S..DAY_S, &[half]), [(0, Mark::Respelled, 0)]);
+    assert_eq!(simulation.run(DAY_S..DAY_S + HOUR_S, &[half]), [(0, Mark::Respelled, 0)]);
+    simulation.run(DAY_S + HOUR_S..DAY_S + 2 * HOUR_S, &[stray]);
+    assert_eq!(simulation.run(DAY_S + 2 * HOUR_S..2 * DAY_S, &[stray]), []);
+}
+
+#[test]
 fn the_finding_of_a_silent_caller_ends_and_its_baseline_stays() {
     let mut simulation = Simulation::new(1, 20, 1);
     simulation.run(0..HOUR_S, &[amount]);
