@@ -161,6 +161,8 @@ class KeptValues(unittest.TestCase):
         table = f"id,fee\n{long_id},1\n5,2\n"
         for condition in ("id > 9000000000000000000", "id = 92345678901234567890", "id IN (92345678901234567890, 5)"):
             self.assertIn("CAST(id AS DECIMAL(38)) >", run("fee", table, "--where", condition, code=2)[1])
+        query = f"SELECT * FROM input WHERE CAST(id AS DECIMAL(38)) = {long_id}"
+        self.assertIn("quote the number", run("fee", table, "--query", query, code=2)[1])
         for condition in (f"id = '{long_id}'", "CAST(id AS DECIMAL(38)) > '92345678901234567890'"):
             self.assertEqual([row["id"] for row in rows("fee", table, "--where", condition)[0]], [long_id])
 

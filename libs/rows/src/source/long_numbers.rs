@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use datafusion::arrow::array::AsArray as _;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Float64Type, Schema};
+use datafusion::common::Result;
 use datafusion::common::tree_node::{Transformed, TreeNode as _};
-use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{
     ColumnarValue, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, Volatility,
 };
+use datafusion::sql::sqlparser::dialect::GenericDialect;
+use datafusion::sql::sqlparser::tokenizer::{Token, Tokenizer};
 
 use crate::RowsError;
 use crate::column::ColumnTraits;
@@ -20,9 +22,6 @@ use crate::typing::may_be_rounded;
 /// are fractions is fine as floats.
 pub(super) fn check_in(expr: Expr, table: &Schema) -> Result<Expr> {
     let checked = expr.transform_up(|expr| {
-        if compares_strings_with_rounded(&expr, table) {
-            return Err(RowsError::Refused(LONG_INTEGERS.to_owned()).into());
-        }
         let found = expr.try_as_col().and_then(|column| table.fields().find(&column.name));
         Ok(match found {
             Some((_, field))
@@ -38,22 +37,15 @@ pub(super) fn check_in(expr: Expr, table: &Schema) -> Result<Expr> {
     Ok(checked.data)
 }
 
-/// SQL reads an integer of more than 64 bits as a float, which would also equal the neighbouring ids.
-fn compares_strings_with_rounded(expr: &Expr, table: &Schema) -> bool {
-    let operands: Vec<&Expr> = match expr {
-        Expr::BinaryExpr(binary) => vec![&*binary.left, &*binary.right],
-        Expr::Between(between) => vec![&*between.expr, &*between.low, &*between.high],
-        Expr::InList(in_list) => in_list.list.iter().chain([&*in_list.expr]).collect(),
-        _ => return false,
-    };
-
-    let has_strings = operands.iter().filter_map(|operand| operand.try_as_col()).any(|column| {
-        table.field_with_name(&column.name).is_ok_and(|field| field.data_type() == &DataType::Utf8)
-    });
-    has_strings
-        && operands.iter().any(|operand| {
-            matches!(operand, Expr::Literal(ScalarValue::Float64(Some(number)), _) if may_be_rounded(*number))
-        })
+/// Refuses an unquoted integer of more than 64 bits. SQL reads it as a float, which also equals the neighbouring ids.
+pub(super) fn check_literals(sql: &str) -> Result<(), RowsError> {
+    let is_too_long = |token: &Token| matches!(token, Token::Number(text, _) if text.bytes().all(|it| it.is_ascii_digit()) && text.parse::<u64>().is_err());
+    // The parser reports other mistakes.
+    let tokens = Tokenizer::new(&GenericDialect, sql).tokenize().unwrap_or_default();
+    if tokens.iter().any(is_too_long) {
+        return Err(RowsError::Refused(format!("{LONG_INTEGERS}; write a float as in `1e20`")));
+    }
+    Ok(())
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
