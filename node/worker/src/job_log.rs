@@ -1,7 +1,6 @@
 //! Writes the rows that a batch job scores to the inference log. *Kept* columns are copied from input to output.
 //! The model's `capture` settings name sensitive fields, which the log must drop or hash.
 
-use std::collections::HashSet;
 use std::io;
 
 use starling_domain::Signature;
@@ -24,7 +23,7 @@ pub(super) struct JobLog {
     /// For the run. They quote no data.
     pub warnings: Vec<String>,
     /// Inputs that are left out, because they contain a column that is dropped or hashed.
-    hidden_inputs: HashSet<String>,
+    hidden_inputs: Vec<String>,
     /// Offset of the first row that this process reads, within its partition of the job's input.
     first_row: u64,
 }
@@ -54,14 +53,16 @@ impl JobLog {
                 input_columns.columns().iter().chain(matrix.iter().flat_map(|matrix| &matrix.columns));
             names::reveals(&input.name, parts, &to_drop, &to_hash)
         };
-        let hidden_inputs = inputs
+        let hidden_inputs: Vec<String> = inputs
             .iter()
             .zip(&mapping.feeds)
             .filter(reveals_redacted_column)
-            .map(|(input, _)| input.name.clone());
+            .map(|(input, _)| input.name.clone())
+            .collect();
         let options = CallOptions { scores: Vec::new(), ..job.call_options() };
-        let log = BatchLog::new(settings, signature, options.request_parameters()).map_err(failure)?;
-        Ok(Self { log, columns, warnings, hidden_inputs: hidden_inputs.collect(), first_row })
+        let log = BatchLog::new(settings, signature, options.request_parameters(), &hidden_inputs)
+            .map_err(failure)?;
+        Ok(Self { log, columns, warnings, hidden_inputs, first_row })
     }
 
     pub(super) fn finish(&self) -> Result<(), RowsError> {

@@ -283,6 +283,17 @@ class LogNames(unittest.TestCase):
         self.assertIn("the same 2 rows", compared.stdout)
         self.assertIn("left out: a version needs the input 'b'", compared.stderr)
 
+    @pytest.mark.long
+    def test_an_input_that_a_job_maps_from_a_dropped_column_is_not_replayed_with_its_default(self) -> None:
+        self.node.serve("mapped", "v1", sum_of("a", b=10))
+        self.capture("mapped", "/v1/models/mapped:predict", {"a": 1, "b": 2}, drop=["pay?"])
+        table = self.write("mapped.csv", "a,pay\n1,2\n3,4\n")
+        places = {"from": str(table), "to": f"{self.folder}/mapped/"}
+        self.node.apply("Job", "mapped", {"model": "mapped", "map": {"b": "pay"}, "capture": True, **places})
+        self.node.run("job", "run", "mapped", "--wait")
+        compared = self.node.attempt("compare", "mapped", "v1", "v1")
+        self.assertIn("left out: a version needs the input 'b'", compared.stderr)
+
     def test_a_field_of_a_dropped_object_is_not_replayed_with_its_default(self) -> None:
         self.node.serve("floors", "v1", sum_of("a", **{"address.floor": 10}))
         self.capture("floors", "/v1/models/floors:predict", {"a": 1, "address.floor": 2}, drop=["address"])

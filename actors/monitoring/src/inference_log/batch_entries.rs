@@ -91,11 +91,12 @@ pub struct BatchLog {
 }
 
 impl BatchLog {
-    /// `parameters` are those that the job gives the model.
+    /// `parameters` are those that the job gives the model. The caller leaves `hidden_inputs` out of the rows.
     pub fn new(
         settings: BatchLogSettings,
         signature: &Signature,
         parameters: HashMap<String, InferParameter>,
+        hidden_inputs: &[String],
     ) -> io::Result<Self> {
         let BatchLogSettings { folder, model, version, job, run, scheduled_for, period, node, .. } = settings;
         let rules = serde_json::from_value::<Capture>(settings.capture)?.rules();
@@ -115,7 +116,7 @@ impl BatchLog {
             .map(|(name, text)| (name.to_owned(), InferParameter::text(text)))
             .chain(parameters)
             .filter_map(|(name, value)| redactor.parameter(&name, &value))
-            .chain(resolved.dropped_parameter());
+            .chain(resolved.dropped_parameter_with(hidden_inputs));
 
         let common = Prediction {
             model,

@@ -97,7 +97,8 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
     let redactor = Redactor { rules: cache.get(&captured.rules, &captured.version), hasher };
     let candidates = captured.list.as_ref().map(|list| list.order.len() as u32);
     let values = redactor.values(&captured.version, &request, response.as_ref(), notes, candidates);
-    let Prediction { rows, inputs, outputs, kept, .. } = redactor.without_revealing_inputs(&captured, values);
+    let Prediction { rows, inputs, outputs, kept, parameters, .. } =
+        redactor.without_revealing_inputs(&captured, values);
     let mut logged = Prediction { inputs, outputs, kept, ..without_values(&captured, rows, &redactor) };
     if redactor.rules.filters_originals()
         && let Some(index) = request.inputs.iter().position(|tensor| tensor.name == SENT_INPUT)
@@ -105,6 +106,7 @@ fn prediction(mut captured: Captured, hasher: &Hasher, cache: &mut RulesCache) -
     {
         logged.parameters.extend(redactor.rules.lost_originals_parameter(&raw));
     }
+    logged.parameters.extend(parameters);
     if let Some((list, rules)) = captured.list.as_ref().zip(schema.ranking.as_ref()) {
         list_rows::add_items(&mut logged, list, &rules.items, &captured.rules, &redactor);
         list_rows::broadcast_rows(&mut logged, list, &captured.version);
@@ -248,7 +250,7 @@ impl Redactor<'_> {
     }
 
     /// A stream can derive inputs from the fields of its messages. Removes from `values` the derived inputs that would
-    /// reveal a field that is dropped or hashed.
+    /// reveal a field that is dropped or hashed, and adds the parameter that names them.
     pub(super) fn without_revealing_inputs(&self, captured: &Captured, mut values: Prediction) -> Prediction {
         // Each pair has the fields of a stream message, and the input that was computed from them.
         let mappings = match &captured.mapped {
@@ -260,11 +262,15 @@ impl Redactor<'_> {
         let Some(mut mappings) = mappings else { return values };
         mappings
             .retain(|(fields, input)| names::reveals(input, fields, &self.rules.dropped, &self.rules.hashed));
-        let inputs = Vec::from_iter(mappings.into_iter().map(|(_, input)| input));
-        if !inputs.is_empty() {
-            // It may have the originals of these inputs.
-            values.inputs.retain(|tensor| tensor.name != SENT_INPUT);
+        let mut inputs = Vec::from_iter(mappings.into_iter().map(|(_, input)| input));
+        if inputs.is_empty() {
+            return values;
         }
+        // It may have the originals of these inputs.
+        if values.inputs.iter().any(|tensor| tensor.name == SENT_INPUT) {
+            inputs.push(SENT_INPUT.to_owned());
+        }
+        values.parameters.extend(self.rules.dropped_parameter_with(&inputs));
 
         let matrices = &captured.version.schema.matrices;
         let hidden = NameSet::new(&names::with_columns(&inputs, matrices));

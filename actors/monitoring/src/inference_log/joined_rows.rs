@@ -93,14 +93,15 @@ impl Run {
         let response = response.into_response();
         let values = redactor.values(version, &request, Some(&response), &RunNotes::default(), None);
         // Leave out the inputs that were computed from redacted fields of a broker's message.
-        let Prediction { inputs, outputs, kept, .. } =
+        let Prediction { inputs, outputs, kept, parameters, .. } =
             redactor.without_revealing_inputs(&self.requests[0], values);
         let rows_per_request = 1;
-        let requests = self
-            .requests
-            .iter()
-            .map(|captured| without_values(captured, rows_per_request, &redactor))
-            .collect();
+        let describe = |captured| {
+            let mut request = without_values(captured, rows_per_request, &redactor);
+            request.parameters.extend(parameters.clone());
+            request
+        };
+        let requests = self.requests.iter().map(describe).collect();
         let joined = JoinedPredictions { requests, inputs, outputs, kept };
         (Entry { entry: Some(OneOf::Joined(joined)) }, self.requests.len() as u64)
     }

@@ -100,6 +100,13 @@ impl ResolvedRules {
         Some((DROPPED_PARAMETER.to_owned(), InferParameter::text(self.drop_list.as_deref()?)))
     }
 
+    /// Like [`Self::dropped_parameter`], for rows that lack further inputs.
+    pub(super) fn dropped_parameter_with(&self, inputs: &[String]) -> Option<(String, InferParameter)> {
+        let further = inputs.iter().map(|name| name.replace(',', ""));
+        let names = Vec::from_iter(self.drop_list.iter().cloned().chain(further));
+        (!names.is_empty()).then(|| (DROPPED_PARAMETER.to_owned(), InferParameter::text(names.join(","))))
+    }
+
     /// Replaces [`Self::dropped_parameter`] if the log omits an original of a field that is not dropped. A replay would
     /// otherwise take that field for absent. `raw` is the contents of `starling_sent`.
     pub(super) fn lost_originals_parameter(&self, raw: &[u8]) -> Option<(String, InferParameter)> {
@@ -107,8 +114,7 @@ impl ResolvedRules {
             bytes_elements::slices(raw).flat_map(|row| Json::parse(row).unwrap_or(Json::NULL).entries());
         let is_lost =
             originals.any(|(name, value)| !self.dropped.has(&name) && self.hides_original(&name, value));
-        let names = Vec::from_iter(self.drop_list.as_deref().into_iter().chain([SENT_INPUT]));
-        is_lost.then(|| (DROPPED_PARAMETER.to_owned(), InferParameter::text(names.join(","))))
+        is_lost.then(|| self.dropped_parameter_with(&[SENT_INPUT.to_owned()]))?
     }
 
     /// Whether the log has `starling_sent`, but without some of its originals.
