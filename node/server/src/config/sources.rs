@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use rustls::pki_types::ServerName;
 use starling_engine::text_file;
 use starling_raft::membership::NON_VOTING_LABEL;
-use starling_resources::suggestions::did_you_mean;
+use starling_resources::suggestions::did_you_mean_if_similar;
 
 use super::keys::{ConfigKey, KEYS};
 use super::settings::Settings;
@@ -105,7 +105,8 @@ fn apply_file(settings: &mut Settings, path: &Path) -> Result<(), ConfigError> {
     for (name, value) in &table {
         let origin = format!("config file {}", path.display());
         let Some(key) = KEYS.iter().find(|key| key.name == with_canonical_spelling(name)) else {
-            let nearest = did_you_mean(name, KEYS.iter().filter(|key| !key.hidden).map(|key| key.name));
+            let known = KEYS.iter().filter(|key| !key.hidden).map(|key| key.name);
+            let nearest = did_you_mean_if_similar(name, known).unwrap_or_else(|| "; remove it".to_owned());
             return Err(ConfigError::UnknownKey { origin, name: name.clone(), nearest });
         };
         if key.name != name && table.contains_key(key.name) {
@@ -380,6 +381,8 @@ mod tests {
         let text = refusal_of_file("rest_prot = 1");
         assert!(text.contains("starling.toml") && text.contains("'rest_prot'"), "{text}");
         assert!(text.ends_with("did you mean 'rest_port'?"), "{text}");
+        let removed = refusal_of_file("busy_poll = '50us'");
+        assert!(removed.ends_with("'busy_poll' is not known; remove it"), "{removed}");
         let typo = resolve(&environment(&[("STARLING_REST_PROT", "1")])).unwrap_err().to_string();
         assert!(typo.contains("did you mean 'STARLING_REST_PORT'?"), "{typo}");
     }
