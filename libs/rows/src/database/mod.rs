@@ -485,7 +485,9 @@ impl DatabaseAddress {
         let what = if self.partition.is_entire_table() { "table" } else { "partition" };
         Err(RowsError::file(
             self,
-            format!("the {what} already exists; --write append adds to it, --write replace empties it"),
+            format!(
+                "the {what} already exists; --write append adds to it, --write replace empties it (`write` in a job)"
+            ),
         ))
     }
 }

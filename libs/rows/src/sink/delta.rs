@@ -336,7 +336,9 @@ pub(super) async fn require_free(
     let what = if target.partition().is_entire_table() { "table" } else { "partition" };
     Err(RowsError::file(
         &folder.name,
-        format!("the {what} already exists; --write append adds to it, --write replace empties it"),
+        format!(
+            "the {what} already exists; --write append adds to it, --write replace empties it (`write` in a job)"
+        ),
     ))
 }
 

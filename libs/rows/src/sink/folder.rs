@@ -170,7 +170,7 @@ pub(super) async fn require_empty(
     let mut others = folder.data_files().await?;
     others.retain(|name| own_prefix.is_empty() || !name.starts_with(own_prefix));
     if any_has_rows(folder, &others).await? {
-        let reason = "there are files in it; --write append leaves them, --write replace removes them";
+        let reason = "there are files in it; --write append leaves them, --write replace removes them (`write` in a job)";
         Err(RowsError::file(&folder.name, reason))
     } else {
         Ok(others)

@@ -91,9 +91,9 @@ async fn a_complete_folder_has_a_success_marker() {
     assert!(first[0] == "_SUCCESS" && first[1].ends_with("-00000.csv") && first.len() == 2, "{first:?}");
 
     let refused = write(&to, Some(SinkFormat::Csv), None).await.unwrap_err().to_string();
-    assert!(
-        refused.ends_with("there are files in it; --write append leaves them, --write replace removes them")
-    );
+    assert!(refused.ends_with(
+        "there are files in it; --write append leaves them, --write replace removes them (`write` in a job)"
+    ));
     write(&to, Some(SinkFormat::Csv), Some(IfExists::Append)).await.unwrap();
     assert_eq!(names(&to).len(), 3);
     write(&to, Some(SinkFormat::Csv), Some(IfExists::Replace)).await.unwrap();
