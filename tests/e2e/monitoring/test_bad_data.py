@@ -68,6 +68,7 @@ class Failures(BadDataTest):
         eventually("both callers are named", lambda: findings(node) == expected)
         eventually("the alert fires", lambda: "firing" in node.run("get", "alerts"))
         self.assertEqual(node.attempt("status", "--exit-code").returncode, 1)
+        self.assertIn("badData", node.run("status", "--wait", "-o", "json"))
 
         def views(token):
             commands = [

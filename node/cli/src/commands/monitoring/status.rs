@@ -17,6 +17,10 @@ use crate::{CliError, duration};
 const DISPLAYED_MAX: usize = 5;
 /// Length to which the reason of a finding is truncated, including the `…`.
 const CHARACTERS_MAX: usize = 241;
+/// `--wait` ignores these findings. They are about users' data and settings, so waiting does not end them, and those
+/// that a new release makes would stop a rolling upgrade at its first node.
+const NOT_AWAITED: [&str; 6] =
+    ["badData", "invalidSchedule", "jobHasBadRows", "jobNeedsMap", "qualityFailing", "versionFault"];
 
 /// Options of `starling status`.
 #[derive(Debug, Args)]
@@ -28,7 +32,7 @@ pub struct StatusArgs {
     /// Exit with 1 if there is a finding
     #[arg(long, conflicts_with_all = ["watch", "wait"])]
     exit_code: bool,
-    /// Wait until there is no finding and all nodes are alive
+    /// Wait until the cluster and all nodes are healthy
     #[arg(long, conflicts_with = "watch")]
     wait: bool,
     /// Time after which --wait prints the findings and exits with 6
@@ -69,9 +73,7 @@ async fn wait_until_healthy(server: &str, args: &StatusArgs) -> Result<(), CliEr
     let poll = async {
         loop {
             match fetch_status(server).await {
-                Ok(overview) if overview.findings.is_empty() && overview.nodes_alive == overview.nodes => {
-                    return Ok(overview);
-                }
+                Ok(overview) if is_healthy(&overview) => return Ok(overview),
                 Err(error) if !error.is_transient() && !matches!(error, CliError::TimedOut(_)) => {
                     return Err(error);
                 }
@@ -91,6 +93,11 @@ async fn wait_until_healthy(server: &str, args: &StatusArgs) -> Result<(), CliEr
         Err(error) => error.to_string(),
     };
     Err(CliError::TimedOut(format!("--timeout has passed: {problem}")))
+}
+
+fn is_healthy(overview: &OverviewResponse) -> bool {
+    overview.nodes_alive == overview.nodes
+        && overview.findings.iter().all(|finding| NOT_AWAITED.contains(&finding.signal.as_str()))
 }
 
 async fn fetch_status(server: &str) -> Result<OverviewResponse, CliError> {
