@@ -69,7 +69,7 @@ class LogNames(unittest.TestCase):
         cls.folder = Path(temporary.name)
         cls.enterClassContext(warm_python.as_default("pandas", "sklearn.impute", "sklearn.linear_model"))
         cls.enterClassContext(mock.patch.dict(os.environ, STARLING_PYTHON_ENV="PYTHONPATH"))
-        cls.node = Node()
+        cls.node = Node("--job-places", cls.folder)
         cls.addClassCleanup(cls.node.stop)
 
     def write(self, name, text):

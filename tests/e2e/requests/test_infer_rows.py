@@ -157,7 +157,9 @@ class SharedRuns(unittest.TestCase):
             return ", held," in status(node, "r")
 
         eventually("the rollout is held", is_held)
-        self.assertIn("v2 predicts a high score for 100% of the rows for which v1 predicts a low score", status(node, "r"))
+        self.assertIn(
+            "v2 predicts a high score for 100% of the rows for which v1 predicts a low score", status(node, "r")
+        )
 
 
 class InferRows(unittest.TestCase):

@@ -206,7 +206,7 @@ fn lost_key_error(counts: &ErasedCounts, unsearched: &[(u64, i64, i64)]) -> Opti
         unsearched.iter().copied().reduce(|all, one| (all.0 + one.0, all.1.min(one.1), all.2.max(one.2)))?;
     let [first, last] =
         [first, last].map(|micros| jiff::Timestamp::from_microsecond(micros).unwrap_or_default());
-    Some(InferenceLogError::Failed(format!(
+    Some(InferenceLogError::Unsearched(format!(
         "{} rows are gone, but up to {rows} cannot be searched, because their hashes are from a key that the restored \
          backup lacks; erase all rows of their period with --where \"time BETWEEN '{first}' AND '{last}'\"",
         counts.get(&Store::Predictions).copied().unwrap_or_default(),
@@ -218,7 +218,7 @@ fn unsearched_jobs_error(counts: &ErasedCounts, principals: &BTreeSet<String>) -
         return None;
     }
     let principals = Vec::from_iter(principals.iter().map(|principal| format!("'{principal}'"))).join(", ");
-    Some(InferenceLogError::Failed(format!(
+    Some(InferenceLogError::Unsearched(format!(
         "{} rows are gone, but a job has logged rows without a field of the condition; add a field that they have \
          with OR, erase all its rows with --where \"principal IN ({principals})\", or keep them with --where \
          \"(CONDITION) AND principal NOT IN ({principals})\"",

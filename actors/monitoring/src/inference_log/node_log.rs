@@ -162,6 +162,9 @@ pub enum InferenceLogError {
     /// The disk, the bucket or the process failed.
     #[error("the inference log cannot be read or written now: {0}")]
     Failed(String),
+    /// An erasure has left rows that it cannot search.
+    #[error("{0}")]
+    Unsearched(String),
     /// The process crashed during the work.
     #[error("this was too much for the process that works on the inference log: {0}")]
     Died(String),

@@ -252,7 +252,9 @@ impl From<InferenceLogError> for Status {
             InferenceLogError::Mistake(_) | InferenceLogError::NothingRecorded(_) => {
                 Self::invalid_argument(error.to_string())
             }
-            InferenceLogError::Failed(_) | InferenceLogError::Died(_) => Self::unavailable(error.to_string()),
+            InferenceLogError::Failed(_) | InferenceLogError::Unsearched(_) | InferenceLogError::Died(_) => {
+                Self::unavailable(error.to_string())
+            }
         }
     }
 }

@@ -101,7 +101,9 @@ pub(super) async fn answer(
 fn to_rest_error(error: InferenceLogError) -> RestError {
     let status = match error {
         InferenceLogError::Mistake(_) | InferenceLogError::NothingRecorded(_) => StatusCode::BAD_REQUEST,
-        InferenceLogError::Failed(_) | InferenceLogError::Died(_) => StatusCode::SERVICE_UNAVAILABLE,
+        InferenceLogError::Failed(_) | InferenceLogError::Unsearched(_) | InferenceLogError::Died(_) => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
     };
     RestError::new(status, error.to_string())
 }

@@ -27,7 +27,9 @@ pub async fn fetch(server: &str, version: &Version, is_pinned: bool) -> Result<E
     let request = ModelSampleRequest { model: version.model.clone(), ordinal: version.ordinal };
     let sample = client.model_sample(request).await.map(tonic::Response::into_inner);
     let sample = sample.unwrap_or_else(|status| {
-        let reason = status.message();
+        // The call is open to predictors, who get only placeholders.
+        let is_denied = status.code() == tonic::Code::PermissionDenied;
+        let reason = if is_denied { "that needs the role deployer" } else { status.message() };
         output::note(&format!("the example has made-up values, because no sample could be read: {reason}"));
         ModelSampleResponse::default()
     });
