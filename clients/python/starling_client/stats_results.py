@@ -80,7 +80,7 @@ def predicts_same(loaded: Any, results: Any) -> bool:
     frame = results.model.data.frame
     expected = numpy.asarray(results.predict(frame))
     tolerance = 1e-10 * numpy.nanmax(abs(expected))
-    return numpy.allclose(loaded.predict(frame), expected, rtol=0, atol=tolerance, equal_nan=True)
+    return bool(numpy.allclose(loaded.predict(frame), expected, rtol=0, atol=tolerance, equal_nan=True))
 
 
 def reduced_copy(results: Any) -> Any:
