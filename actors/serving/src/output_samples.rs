@@ -21,8 +21,6 @@ use crate::request::paired_run::PairBudget;
 const OUTPUTS_MAX: usize = 4;
 /// The set of sampled keys has 64 bits in each word.
 const WORDS: usize = 1_024;
-/// Both versions are compared on this many rows of one request.
-const PAIRED_ROWS_MAX: usize = 64;
 /// The position of the pairs in [`OutputSamples`].
 const PAIRS: usize = 1 + OUTPUTS_MAX;
 
@@ -103,20 +101,20 @@ impl OutputSampler {
         Some(OutputSamples([class].into_iter().chain(numbers).map(once).collect()))
     }
 
-    /// Counts the classes that the stable version and the candidate predict for the same rows. A model without classes
+    /// Counts the classes that the stable version and the candidate predict for the first `rows`. A model without classes
     /// has two: the sides of 0.5 for a score from 0 to 1, and the signs for any other.
-    pub(crate) fn pair(&self, responses: [&ModelInferResponse; 2]) -> OutputSamples {
+    pub(crate) fn pair(&self, responses: [&ModelInferResponse; 2], rows: usize) -> OutputSamples {
         let [stable, candidate] = responses.map(|response| self.shared_outputs(response));
-        let classes = self.classes(&self.stable, &stable, PAIRED_ROWS_MAX);
+        let classes = self.classes(&self.stable, &stable, rows);
         let mut pairs = Histogram::default();
-        if let Some((before, now)) = classes.zip(self.classes(&self.candidate, &candidate, PAIRED_ROWS_MAX)) {
+        if let Some((before, now)) = classes.zip(self.classes(&self.candidate, &candidate, rows)) {
             let rows = before.into_iter().zip(now).filter_map(|(before, now)| before.zip(now));
             rows.for_each(|(before, now)| pairs.add(pair(before, now), 1));
         } else if let Some(name) = self.outputs.first() {
             let [before, now] = [stable, candidate].map(|tensors| {
                 tensors.get(name.as_str()).filter(|it| row_width(it) == 1).map(floats).unwrap_or_default()
             });
-            let rows = before.into_iter().zip(now).take(PAIRED_ROWS_MAX).map(<[f64; 2]>::from);
+            let rows = before.into_iter().zip(now).take(rows).map(<[f64; 2]>::from);
             for scores in rows.filter(|scores| scores.iter().all(|score| score.is_finite())) {
                 let middle = if scores.iter().all(|score| (0.0..=1.0).contains(score)) { 0.5 } else { 0.0 };
                 let [before, now] = scores.map(|score| if score < middle { LOW_SCORE } else { HIGH_SCORE });

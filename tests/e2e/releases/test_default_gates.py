@@ -23,6 +23,7 @@ OPEN_CANARY = {"canary": {"steps": [{"weight": "50%", "pause": "1h"}, {"weight":
 
 WRITES_CALLS = """
 sample = {{"a": [0]}}
+health_probes = True
 
 def predict(inputs):
     with open({calls!r}, "a") as calls:

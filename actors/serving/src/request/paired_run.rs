@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
+use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_statistics::verdict::outputs::Histogram;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -14,6 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::prepare::Prepared;
 use super::serve::InferenceInner;
 use crate::context::{RunContext, RunFacts};
+use crate::output_samples::OutputSamples;
 use crate::routing::routed_rollout::RoutedRollout;
 use crate::routing::router::Routed;
 use crate::traffic::CellKey;
@@ -21,6 +23,10 @@ use crate::versions::host::LoadedVersion;
 
 /// A node compares about this many rows in each stage.
 const ROWS_MAX: u64 = 1_000;
+/// The rows of a stream's shared run are separate messages. Those of any other request may be alike, so it gives one.
+const SHARED_ROWS_MAX: usize = 64;
+/// A run that gives no pair counts as this many rows, so that such runs soon end.
+const USELESS_RUN_ROWS: u64 = 20;
 const RUNS_AT_ONCE: usize = 4;
 /// A run yields to all requests, and is dropped if it has not begun after this time.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -62,11 +68,12 @@ impl InferenceInner {
         let is_wanted = routed.version.id != rollout.stable.id
             && sampler.pair_budget.rows.load(Relaxed) < ROWS_MAX
             && sampler.wants(routed.decision.arm?)
-            && prepared.candidates.is_none();
+            && prepared.candidates.is_none()
+            && !self.local.requests_wait();
         if !is_wanted {
             return None;
         }
-        let stable = self.local.get(rollout.stable.id).filter(|stable| stable.takes_probes())?;
+        let stable = self.local.get(rollout.stable.id).filter(|stable| stable.is_repeatable())?;
         Some(Box::new(PairedRun {
             _permit: Arc::clone(&sampler.pair_budget.runs).try_acquire_owned().ok()?,
             request: rollout.stable.schema.fitted(request, &rollout.stable.version)?,
@@ -84,10 +91,14 @@ impl InferenceInner {
             let PairedRun { rollout, stable, request, facts, candidate_cell, _permit } = *run;
             let Some(sampler) = &rollout.sampler else { return };
             let context = RunContext::new(&facts, Some(Instant::now() + WAIT_MAX));
-            let stable_response = stable.infer_copy(request, &context).await;
-            let samples = stable_response.map(|it| sampler.pair([&it, &response])).unwrap_or_default();
-            // A run without a result counts too, so that the runs come to an end.
-            sampler.pair_budget.rows.fetch_add(samples.pairs().map_or(0, Histogram::total).max(1), Relaxed);
+            let rows = if facts.is_shared { SHARED_ROWS_MAX } else { 1 };
+            let samples = match stable.repeat(request, &context).await {
+                Ok(stable_response) => sampler.pair([&stable_response, &response], rows),
+                Err(InferError::Overloaded { .. } | InferError::DeadlineExceeded(_)) => return,
+                Err(_) => OutputSamples::default(),
+            };
+            let pairs = samples.pairs().map_or(0, Histogram::total);
+            sampler.pair_budget.rows.fetch_add(if pairs > 0 { pairs } else { USELESS_RUN_ROWS }, Relaxed);
             reports.traffic.requests.drawn.record_samples(candidate_cell, &samples);
         });
     }

@@ -304,9 +304,17 @@ impl LoadedVersion {
         self.version.plan.remote.as_ref().map(|(link, _)| link.name.as_str())
     }
 
-    /// Whether the version may run on rows that no caller has sent to it.
-    pub(crate) fn takes_probes(&self) -> bool {
-        self.version.plan.takes_probes
+    pub(crate) fn is_repeatable(&self) -> bool {
+        self.version.plan.is_repeatable
+    }
+
+    /// Scores a request that another version has answered.
+    pub(crate) async fn repeat(
+        &self,
+        request: ModelInferRequest,
+        run: &RunContext<'_>,
+    ) -> Result<ModelInferResponse, InferError> {
+        Ok(self.version.repeat(request, run).await?.response)
     }
 
     pub(crate) fn is_remote(&self) -> bool {

@@ -166,6 +166,7 @@ fn record_properties(plan: &mut VersionPlan, session: &ModelSession) {
     plan.packages = session.packages().map(str::to_owned);
     plan.notes = session.notes().clone();
     plan.takes_probes = session.takes_probes();
+    plan.is_repeatable = plan.takes_probes && (!session.has_process() || session.is_stateless_process());
     // If a remote service's configuration is missing now, it may return later with any concurrency. Assume the maximum.
     let concurrency =
         |link: &RemoteLink| link.service().map_or(INSTANCES_MAX as usize, |it| it.concurrency());

@@ -51,6 +51,8 @@ use crate::timed_response::TimedResponse;
 use crate::traffic::metrics::VersionMetrics;
 use crate::traffic::run_statistics::RunStatistics;
 
+const COPY_POLICY: QueuePolicy = QueuePolicy { class: COPY_CLASS, timeout: None };
+
 /// Shortest result of [`VersionPlan::watch_period`].
 const WATCH_PERIOD_MIN: Duration = Duration::from_millis(10);
 /// Applies if the settings of a version do not limit the time of a run.
@@ -110,6 +112,8 @@ pub(crate) struct VersionPlan {
     pub may_add_instances: bool,
     /// Set by the actor of the version: whether health probes may run the model.
     pub takes_probes: bool,
+    /// Set by the actor of the version: whether it has no side effects, and so may repeat another version's requests.
+    pub is_repeatable: bool,
     /// Set by the actor of a remote version: its service, and that service's limit on concurrent calls at load time.
     pub remote: Option<(RemoteLink, usize)>,
     /// Bounds of this node for versions that do not set their own.
@@ -498,9 +502,17 @@ impl ServedVersion {
         request: ModelInferRequest,
         run: &RunContext<'_>,
     ) -> Result<TimedResponse, InferError> {
-        let terms = QueuePolicy { class: COPY_CLASS, timeout: None };
-        let arrival = self.arrival(request, run, terms, ArrivalKind::Copy)?;
+        let arrival = self.arrival(request, run, COPY_POLICY, ArrivalKind::Copy)?;
         self.run(&arrival).await.inspect_err(|error| self.log_exception(error, &arrival.request, ""))
+    }
+
+    /// Like [`Self::infer_copy`], but logs no exception, because the request is not meant for this version.
+    pub(crate) async fn repeat(
+        &self,
+        request: ModelInferRequest,
+        run: &RunContext<'_>,
+    ) -> Result<TimedResponse, InferError> {
+        self.run(&self.arrival(request, run, COPY_POLICY, ArrivalKind::Copy)?).await
     }
 
     fn log_exception(&self, error: &InferError, request: &CheckedRequest, request_id: &str) {

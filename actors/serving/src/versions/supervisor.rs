@@ -232,6 +232,7 @@ impl SupervisorState {
             in_process_bytes: 0,
             may_add_instances: false,
             takes_probes: true,
+            is_repeatable: false,
             remote: None,
             native_bytes: None,
             copies: 1,

@@ -19,6 +19,7 @@ use starling_rows::mapping::from_tensors::{elements, texts_or_bytes};
 use starling_rows::model::{Element, Tensor};
 use starling_rows::sink::delta::storable;
 use starling_tensors::bytes_elements;
+use starling_tensors::missing::DROPPED_PARAMETER;
 
 use super::column_names;
 
@@ -163,7 +164,8 @@ impl InferenceLogRows {
         let mut left_out = 0;
         for request in requests {
             request.parameters.retain(|LoggedValue { name, .. }| {
-                let has_capacity = known.len() < PARAMETERS_MAX && name.len() <= PARAMETER_NAME_BYTES_MAX;
+                let has_capacity = known.len() < PARAMETERS_MAX && name.len() <= PARAMETER_NAME_BYTES_MAX
+                    || name == DROPPED_PARAMETER;
                 let column = &columns[name];
                 let stays = known.contains(column) || (has_capacity && known.insert(column.clone()));
                 left_out += usize::from(!stays);
