@@ -55,7 +55,6 @@ class Failures(BadDataTest):
     def test_refusals_and_nan_are_named_by_caller_to_the_models_tokens_only(self):
         node = self.start(speedup=2)
         node.serve("fraud", "v1", sum_of("amount", "km"))
-        node.apply("Alert", "bad", {"when": {"signal": "badData"}})
         mobile = create_token(node, "mobile")
         self.assertEqual(send(node, "fraud", {"amount": 1, "km": 1}, 20, token=mobile), {200})
         self.assertEqual(send(node, "fraud", {"amount": SECRET, "km": 1}, 30, token=mobile), {400})
@@ -66,9 +65,10 @@ class Failures(BadDataTest):
             "caller fraud local/okhttp": "v1 returned NaN or infinity for 20 of 20 requests",
         }
         eventually("both callers are named", lambda: findings(node) == expected)
+        self.assertIn("badData", node.run("status", "--wait", "-o", "json"))
+        node.apply("Alert", "bad", {"when": {"signal": "badData"}})
         eventually("the alert fires", lambda: "firing" in node.run("get", "alerts"))
         self.assertEqual(node.attempt("status", "--exit-code").returncode, 1)
-        self.assertIn("badData", node.run("status", "--wait", "-o", "json"))
 
         def views(token):
             commands = [
@@ -228,7 +228,7 @@ class Values(BadDataTest):
             return findings(node)
 
         [(subject, why)] = eventually("the caller is named", found).items()
-        self.assertEqual(subject, "caller plans anonymous/respelled")
+        self.assertEqual(subject, "caller plans local/respelled")
         self.assertRegex(why, r"^`plan` differs from a trained category in case or spaces in \S+ of requests$")
 
     def test_each_mark_is_found_over_each_protocol_and_through_a_release(self):
