@@ -127,8 +127,8 @@ async fn a_canary_is_steered_by_hand_from_its_start_to_its_undoing() -> Result<(
     let waiting = ["rollout", "status", "byhand", "--wait", "--timeout", "1s"];
     scene.expect_output(&waiting, 6, "rollout byhand still runs: waits for approval").await?;
 
-    let approved = "rollout byhand is approved: stage 1 ends once its gates pass";
-    scene.expect_output(&["rollout", "promote", "byhand"], 0, approved).await?;
+    // Without gates, the leader may end the stage before the command reads it. The history below has the approval.
+    scene.expect_output(&["rollout", "promote", "byhand"], 0, "(log index ").await?;
     scene.stage("byhand", 1).await?;
     let over = "rollout byhand has finished: the candidate gets all traffic";
     scene.expect_output(&["rollout", "promote", "byhand"], 0, over).await?;

@@ -193,3 +193,15 @@ fn print_result(
     let what = if answer.changed { changed_text } else { unchanged_text };
     output::print_done(&format!("rollout {name} {what} (log index {})", answer.log_index))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_promotion_says_whether_the_stage_still_waits_for_its_gates() {
+        let approved = Rollout { approved: true, ..Rollout::default() };
+        assert_eq!(promotion_text(&approved, ""), "is approved: stage 1 ends once its gates pass");
+        assert_eq!(promotion_text(&Rollout { stage: 1, ..Rollout::default() }, ""), "went on to stage 2");
+    }
+}
