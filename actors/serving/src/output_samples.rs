@@ -14,15 +14,16 @@ use starling_proto::inference::ModelInferResponse;
 use starling_proto::peer::node_report::Histogram as Wire;
 use starling_statistics::verdict::outputs::{Histogram, bucket, pair};
 use starling_tensors::elements::{Elements, float};
+use tokio::sync::Semaphore;
 
 use crate::predicted_class::{self, HIGH_SCORE, LOW_SCORE, floats, row_width};
-use crate::request::paired_run::PairBudget;
 
 const OUTPUTS_MAX: usize = 4;
 /// The set of sampled keys has 64 bits in each word.
 const WORDS: usize = 1_024;
 /// The position of the pairs in [`OutputSamples`].
 const PAIRS: usize = 1 + OUTPUTS_MAX;
+const PAIRED_RUNS_AT_ONCE: usize = 4;
 
 /// The counts of the predicted classes, and then those of each of the [`sampled_outputs`]. A candidate also
 /// has [`Self::pairs`].
@@ -36,6 +37,19 @@ pub struct OutputSampler {
     outputs: Vec<String>,
     sampled_keys: Arc<[AtomicU64]>,
     pub(crate) pair_budget: Arc<PairBudget>,
+}
+
+/// Limits the requests that the stable version repeats in one stage.
+#[derive(Debug)]
+pub(crate) struct PairBudget {
+    pub rows: AtomicU64,
+    pub runs: Arc<Semaphore>,
+}
+
+impl Default for PairBudget {
+    fn default() -> Self {
+        Self { rows: AtomicU64::new(0), runs: Arc::new(Semaphore::new(PAIRED_RUNS_AT_ONCE)) }
+    }
 }
 
 /// The float outputs whose values are compared, the score first.

@@ -13,7 +13,7 @@ mod fenced;
 pub mod model_config;
 pub(super) mod model_queries;
 mod on_peers;
-pub(crate) mod paired_run;
+mod paired_run;
 pub mod pass_through;
 mod prepare;
 mod ranking;

@@ -4,13 +4,13 @@
 //! No caller waits for these runs, and they reach no log, metric of requests or alert.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use starling_engine::InferError;
 use starling_proto::inference::{ModelInferRequest, ModelInferResponse};
 use starling_statistics::verdict::outputs::Histogram;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::prepare::Prepared;
 use super::serve::InferenceInner;
@@ -27,22 +27,8 @@ const ROWS_MAX: u64 = 1_000;
 const SHARED_ROWS_MAX: usize = 64;
 /// A run that gives no pair counts as this many rows, so that such runs soon end.
 const USELESS_RUN_ROWS: u64 = 20;
-const RUNS_AT_ONCE: usize = 4;
 /// A run yields to all requests, and is dropped if it has not begun after this time.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-
-/// Limits the paired runs of one stage.
-#[derive(Debug)]
-pub(crate) struct PairBudget {
-    rows: AtomicU64,
-    runs: Arc<Semaphore>,
-}
-
-impl Default for PairBudget {
-    fn default() -> Self {
-        Self { rows: AtomicU64::new(0), runs: Arc::new(Semaphore::new(RUNS_AT_ONCE)) }
-    }
-}
 
 /// A request that the stable version gets once the candidate has answered it.
 pub(super) struct PairedRun {

@@ -13,6 +13,7 @@ use datafusion::logical_expr::{
 use datafusion::sql::sqlparser::dialect::GenericDialect;
 use datafusion::sql::sqlparser::tokenizer::{Token, Tokenizer};
 
+use super::Selection;
 use crate::RowsError;
 use crate::column::ColumnTraits;
 use crate::error::LONG_INTEGERS;
@@ -38,11 +39,11 @@ pub(super) fn check_in(expr: Expr, table: &Schema) -> Result<Expr> {
 }
 
 /// Refuses an unquoted integer of more than 64 bits. SQL reads it as a float, which also equals the neighbouring ids.
-pub(super) fn check_literals(sql: &str) -> Result<(), RowsError> {
+pub(super) fn check_literals(selection: &Selection) -> Result<(), RowsError> {
     let is_too_long = |token: &Token| matches!(token, Token::Number(text, _) if text.bytes().all(|it| it.is_ascii_digit()) && text.parse::<u64>().is_err());
     // The parser reports other mistakes.
-    let tokens = Tokenizer::new(&GenericDialect, sql).tokenize().unwrap_or_default();
-    if tokens.iter().any(is_too_long) {
+    let tokens = |sql: &String| Tokenizer::new(&GenericDialect, sql).tokenize().unwrap_or_default();
+    if selection.query.iter().chain(&selection.filter).flat_map(tokens).any(|token| is_too_long(&token)) {
         return Err(RowsError::Refused(format!("{LONG_INTEGERS}; write a float as in `1e20`")));
     }
     Ok(())

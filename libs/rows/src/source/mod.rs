@@ -286,11 +286,7 @@ impl Source {
         let schema = table.schema();
         context.register_table(TABLE, table)?;
 
-        selection
-            .query
-            .iter()
-            .chain(&selection.filter)
-            .try_for_each(|sql| long_numbers::check_literals(sql))?;
+        long_numbers::check_literals(selection)?;
         let mut rows = match &selection.query {
             Some(query) => {
                 // The query sees no file and row numbers: with them, `DISTINCT` would treat equal rows as

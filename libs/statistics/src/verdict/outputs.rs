@@ -159,7 +159,8 @@ pub fn swapped_classes(pairs: &Histogram) -> Option<OutputDifference> {
         total: pairs.0.range(pair(stable, 0)..pair(stable + 1, 0)).map(|(_, count)| count).sum(),
     };
     pairs.0.keys().find_map(|bucket| {
-        let (from, to) = (bucket >> CLASS_BITS, bucket & ((1 << CLASS_BITS) - 1));
+        let from = bucket >> CLASS_BITS;
+        let to = bucket - pair(from, 0);
         let [moved, kept] = [share(from, to), share(to, to)];
         let is_swapped = kept.total > 0 && moved.value() - kept.value() > MARGIN && moved.exceeds(kept, 0.0);
         is_swapped.then_some(OutputDifference::Swap { from, to, moved, kept })
@@ -289,7 +290,8 @@ mod tests {
     fn versions_that_agree_by_chance_or_better_have_no_swap() {
         let random = &mut StdRng::seed_from_u64(4);
         for index in 0..1_000 {
-            let (rows, classes) = (random.random_range(1..400), random.random_range(1..6));
+            let rows = random.random_range(1..400);
+            let classes = random.random_range(1..6);
             let agreement = f64::from(index % 4) / 4.0;
             assert_eq!(swapped_classes(&pairs(random, rows, classes, agreement, |class| class)), None);
         }
