@@ -12,21 +12,21 @@ use starling_engine::outputs::output_classes::for_columns;
 use starling_engine::outputs::score::{Purpose, choose_score};
 use starling_proto::inference::ModelInferResponse;
 use starling_proto::peer::node_report::Histogram as Wire;
-use starling_statistics::verdict::outputs::{Histogram, bucket, pair};
+use starling_statistics::verdict::outputs::{Histogram, bucket, pair, score_pair};
 use starling_tensors::elements::{Elements, float};
 use tokio::sync::Semaphore;
 
-use crate::predicted_class::{self, HIGH_SCORE, LOW_SCORE, floats, row_width};
+use crate::predicted_class::{self, HIGH_SCORE, LOW_SCORE, row_width};
 
 const OUTPUTS_MAX: usize = 4;
 /// The set of sampled keys has 64 bits in each word.
 const WORDS: usize = 1_024;
-/// The position of the pairs in [`OutputSamples`].
+/// The position of the pairs of classes in [`OutputSamples`]. Those of scores follow.
 const PAIRS: usize = 1 + OUTPUTS_MAX;
 const PAIRED_RUNS_AT_ONCE: usize = 4;
 
 /// The counts of the predicted classes, and then those of each of the [`sampled_outputs`]. A candidate also
-/// has [`Self::pairs`].
+/// has [`Self::pairs`] and [`Self::score_pairs`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OutputSamples(pub Vec<Histogram>);
 
@@ -101,41 +101,58 @@ impl OutputSampler {
 
         let tensors = self.shared_outputs(response);
         let class = self.classes(version, &tensors, 1).and_then(|mut classes| classes.pop()?);
-        let numbers = self.outputs.iter().map(|name| {
-            let tensor = tensors.get(name.as_str())?;
-            // The last column of the stable version, which the candidate may have elsewhere.
-            let last_class = self.class_names(&self.stable, name).last();
-            let moved = self.class_names(version, name).iter().position(|class| Some(class) == last_class);
-            let column = moved.unwrap_or_else(|| row_width(tensor).saturating_sub(1));
-            let data_type = tensor.data_type()?;
-            let value = float(data_type, Elements::new(data_type, tensor.raw.as_ref()?).get(column)?)?;
-            value.is_finite().then(|| bucket(value))
-        });
+        let numbers = self.outputs.iter().map(|name| self.number(version, &tensors, name, 0).map(bucket));
         let once = |bucket: Option<i32>| Histogram(bucket.into_iter().map(|bucket| (bucket, 1)).collect());
         Some(OutputSamples([class].into_iter().chain(numbers).map(once).collect()))
     }
 
-    /// Counts the classes that the stable version and the candidate predict for the first `rows`. A model without classes
-    /// has two: the sides of 0.5 for a score from 0 to 1, and the signs for any other.
+    /// Counts the classes and the scores that the stable version and the candidate give the first `rows`. A model without
+    /// classes has two: the sides of 0.5 for a score from 0 to 1, and the signs for any other.
     pub(crate) fn pair(&self, responses: [&ModelInferResponse; 2], rows: usize) -> OutputSamples {
         let [stable, candidate] = responses.map(|response| self.shared_outputs(response));
         let classes = self.classes(&self.stable, &stable, rows);
+        let is_score = |name: &&String| {
+            classes.is_some() || stable.get(name.as_str()).is_some_and(|tensor| row_width(tensor) == 1)
+        };
+        let score = self.outputs.first().filter(is_score);
+        let scores = (0..rows).filter_map(|row| {
+            let before = self.number(&self.stable, &stable, score?, row)?;
+            Some([before, self.number(&self.candidate, &candidate, score?, row)?])
+        });
+        let mut score_pairs = Histogram::default();
+        scores.clone().for_each(|[before, now]| score_pairs.add(score_pair(bucket(before), bucket(now)), 1));
+
         let mut pairs = Histogram::default();
         if let Some((before, now)) = classes.zip(self.classes(&self.candidate, &candidate, rows)) {
             let rows = before.into_iter().zip(now).filter_map(|(before, now)| before.zip(now));
             rows.for_each(|(before, now)| pairs.add(pair(before, now), 1));
-        } else if let Some(name) = self.outputs.first() {
-            let [before, now] = [stable, candidate].map(|tensors| {
-                tensors.get(name.as_str()).filter(|it| row_width(it) == 1).map(floats).unwrap_or_default()
-            });
-            let rows = before.into_iter().zip(now).take(rows).map(<[f64; 2]>::from);
-            for scores in rows.filter(|scores| scores.iter().all(|score| score.is_finite())) {
+        } else {
+            for scores in scores {
                 let middle = if scores.iter().all(|score| (0.0..=1.0).contains(score)) { 0.5 } else { 0.0 };
                 let [before, now] = scores.map(|score| if score < middle { LOW_SCORE } else { HIGH_SCORE });
                 pairs.add(pair(before, now), 1);
             }
         }
-        OutputSamples(std::iter::repeat_n(Histogram::default(), PAIRS).chain([pairs]).collect())
+        OutputSamples(std::iter::repeat_n(Histogram::default(), PAIRS).chain([pairs, score_pairs]).collect())
+    }
+
+    /// A row's value in the stable version's last column of an output, if it is finite.
+    fn number(
+        &self,
+        version: &Version,
+        tensors: &BTreeMap<&str, MessageTensor<'_>>,
+        output: &str,
+        row: usize,
+    ) -> Option<f64> {
+        let tensor = tensors.get(output)?;
+        let width = row_width(tensor);
+        // The candidate may have this class in another column.
+        let last_class = self.class_names(&self.stable, output).last();
+        let moved = self.class_names(version, output).iter().position(|class| Some(class) == last_class);
+        let index = row * width + moved.unwrap_or_else(|| width.saturating_sub(1));
+        let data_type = tensor.data_type()?;
+        let value = float(data_type, Elements::new(data_type, tensor.raw.as_ref()?).get(index)?)?;
+        value.is_finite().then_some(value)
     }
 
     /// Both versions are read by the outputs of the stable one.
@@ -171,6 +188,11 @@ impl OutputSamples {
     /// The counts of the classes that both versions have predicted for the same rows.
     pub fn pairs(&self) -> Option<&Histogram> {
         self.0.get(PAIRS)
+    }
+
+    /// The counts of the scores that both versions have given the same rows.
+    pub fn score_pairs(&self) -> Option<&Histogram> {
+        self.0.get(PAIRS + 1)
     }
 
     pub fn merge(&mut self, other: &Self) {

@@ -100,6 +100,17 @@ class DefaultGates(unittest.TestCase):
         reason = "v2 predicts class 1 for 100% of the rows for which v1 predicts class 0, and for 0% of those"
         self.assertRegex(text, f", held,.*outputs differ: {reason}")
 
+    def test_features_in_the_wrong_order_hold_it(self):
+        def price(feature):
+            return graph(folder, f"price = Identity({feature})", "float[N] price", "float[N] a, float[N] b")
+
+        def send():
+            predict(node, "reordered", a=self.random.uniform(100, 300), b=self.random.uniform(100, 300))
+
+        start(node, "reordered", price("a"), price("b"), OPEN_CANARY)
+        text = status_once_stopped(node, "reordered", send)
+        self.assertRegex(text, ", held,.*outputs differ: v2 and v1 order the same rows differently by `price`")
+
     @pytest.mark.long
     def test_code_with_side_effects_gets_no_request_of_the_candidate(self):
         def script(version):

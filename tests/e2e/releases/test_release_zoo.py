@@ -108,6 +108,9 @@ def cases(folder):
     # The logarithm is NaN where `a` is above its ninth decile.
     some_nan = "rest = Sub(k, a) noise = Log(rest) variable = Add(raw, noise)"
 
+    # On these rows, the scores of a model with shuffled features have no correlation with the right ones.
+    opposed = draw(3).assign(c=lambda rows: rows.c - 0.7 * rows.a)
+
     def frequent_user(random):
         return int(random.zipf(1.3)) % 4000
 
@@ -160,7 +163,11 @@ def cases(folder):
             # The class keeps one row, and so its column.
             "lost-class": Case(classifier(1, [0.4, 0.8]), classifier(2, [0.4, 0.9999]))
         },
-        "Reads its features in the wrong order": {"shuffled": Case(half, classifier(2, [0.5], columns=shuffled))},
+        "Gives unrelated scores, as with reordered features": {
+            "unrelated": Case(half, classifier(2, [0.5], columns=shuffled), opposed),
+            "unrelated-price": Case(price, regressor(2, columns=shuffled), opposed),
+        },
+        "Reorders features, but gives related scores": {"shuffled": Case(half, classifier(2, [0.5], columns=shuffled))},
     }
 
 

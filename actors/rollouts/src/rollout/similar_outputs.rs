@@ -6,6 +6,7 @@ use starling_serving::output_samples::sampled_outputs;
 use starling_serving::predicted_class;
 use starling_statistics::verdict::outputs::{
     Histogram, OutputDifference, SAMPLES_MIN, Share, class_difference, number_difference, swapped_classes,
+    unrelated_scores,
 };
 use starling_statistics::verdict::{Reason, TestResult, Verdict};
 
@@ -49,6 +50,10 @@ pub(super) fn judge(
                 "{new} predicts {to} for {moved} of the rows for which {old} predicts {from}, and for {kept} of those for which {old} predicts the same"
             )
         }
+        OutputDifference::Unrelated { correlation, far } => format!(
+            "{new} and {old} order the same rows differently by `{output}` (rank correlation {correlation:.2}), and are far apart on {} of them; check the order and the scaling of the features",
+            percent(far)
+        ),
         OutputDifference::Constant => {
             format!("`{output}` hardly varies in {new}'s predictions, unlike in {old}'s")
         }
@@ -73,15 +78,16 @@ pub(super) fn judge(
     let classes = pairs()
         .next()
         .and_then(|(stable, candidate)| Some(describe("", class_difference(stable, candidate)?)));
+    let outputs = sampled_outputs(stable_version);
     let difference = classes.or_else(|| {
-        sampled_outputs(stable_version).iter().zip(pairs().skip(1)).find_map(
-            |(output, (stable, candidate))| {
-                Some(describe(output, number_difference(stable, candidate, has_classes)?))
-            },
-        )
+        outputs.iter().zip(pairs().skip(1)).find_map(|(output, (stable, candidate))| {
+            Some(describe(output, number_difference(stable, candidate, has_classes)?))
+        })
     });
-    let swap = || Some(describe("", swapped_classes(measures.outputs.get(&versions[1])?.pairs()?)?));
-    let difference = difference.or_else(swap);
+    let paired = measures.outputs.get(&versions[1]);
+    let swap = || Some(describe("", swapped_classes(paired?.pairs()?)?));
+    let unrelated = || Some(describe(outputs.first()?, unrelated_scores(paired?.score_pairs()?)?));
+    let difference = difference.or_else(swap).or_else(unrelated);
     (
         TestResult { verdict: if difference.is_some() { Verdict::Fail } else { Verdict::Pass }, ..open },
         difference,

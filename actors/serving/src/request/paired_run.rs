@@ -1,5 +1,5 @@
 //! Has the stable version score some of the requests that a rollout's candidate has answered, for the gate
-//! `similarOutputs`. Only the same rows show that two classes of similar frequency are swapped.
+//! `similarOutputs`. Only the same rows show that two classes of similar frequency are swapped, or that scores are unrelated.
 //!
 //! No caller waits for these runs, and they reach no log, metric of requests or alert.
 

@@ -21,6 +21,12 @@ const OCTAVE: i32 = 16;
 const EXPONENT_MAX: i32 = 40;
 /// A [`pair`] has this many bits for the candidate's class.
 const CLASS_BITS: i32 = 16;
+/// Added to a [`bucket`], so that a [`pair`] can hold a negative one.
+const BUCKET_OFFSET: i32 = 1 << 12;
+/// Scores are unrelated if their rank correlation is below the first number, and provably below the second.
+const UNRELATED_BELOW: [f64; 2] = [0.3, 0.6];
+/// The proof has this many standard errors, because the gate looks again and again.
+const STANDARD_ERRORS: f64 = 3.0;
 
 /// Counts by bucket. A bucket is a class, or a range of numbers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +46,8 @@ pub enum OutputDifference {
     /// The candidate predicts `to` more often for the rows that the stable version puts in `from` (`moved`) than for
     /// those that it puts in `to` (`kept`).
     Swap { from: i32, to: i32, moved: Share, kept: Share },
+    /// The versions order the same rows differently. `far` is the share of rows whose two scores are far apart.
+    Unrelated { correlation: f64, far: Share },
     /// The candidate has only one bucket.
     Constant,
     /// The shares of the class scores that are outside 0 to 1.
@@ -63,9 +71,20 @@ pub fn pair(stable: i32, candidate: i32) -> i32 {
     stable << CLASS_BITS | candidate
 }
 
-/// The smallest number of a positive bucket.
-fn lower_bound(bucket: i32) -> f64 {
-    f32::from_bits(((bucket - 1 + (127 - EXPONENT_MAX) * OCTAVE) as u32) << 19).into()
+fn unpair(pair: i32) -> [i32; 2] {
+    [pair >> CLASS_BITS, pair & ((1 << CLASS_BITS) - 1)]
+}
+
+/// The bucket for the two versions' scores of one row, each given as its [`bucket`].
+#[must_use]
+pub fn score_pair(stable: i32, candidate: i32) -> i32 {
+    pair(stable + BUCKET_OFFSET, candidate + BUCKET_OFFSET)
+}
+
+/// The number of a bucket that is closest to 0.
+fn inner_bound(bucket: i32) -> f64 {
+    let size = f32::from_bits(((bucket.abs() - 1 + (127 - EXPONENT_MAX) * OCTAVE) as u32) << 19);
+    f64::from(bucket.signum()) * f64::from(size)
 }
 
 impl Histogram {
@@ -91,6 +110,26 @@ impl Histogram {
     fn share(&self, includes: impl Fn(i32) -> bool) -> Share {
         let count = self.0.iter().filter(|(bucket, _)| includes(**bucket)).map(|(_, count)| count).sum();
         Share { count, total: self.total() }
+    }
+
+    /// For each bucket, the share of the samples below it, and half of its own.
+    fn ranks(&self) -> BTreeMap<i32, f64> {
+        let total = self.total() as f64;
+        let ranks = self.0.iter().scan(0.0, |below, (bucket, count)| {
+            let own = *count as f64 / total;
+            *below += own;
+            Some((*bucket, *below - own / 2.0))
+        });
+        ranks.collect()
+    }
+
+    /// The distance from the 10th to the 90th percentile.
+    fn spread(&self) -> f64 {
+        let [low, high] = [0.1, 0.9].map(|share| {
+            let bucket = self.0.keys().find(|bucket| self.share(|it| it <= **bucket).value() >= share);
+            bucket.copied().map_or(0.0, inner_bound)
+        });
+        high - low
     }
 
     fn outside_0_to_1(&self) -> Share {
@@ -150,8 +189,8 @@ pub fn class_difference(stable: &Histogram, candidate: &Histogram) -> Option<Out
     stable.0.keys().chain(candidate.0.keys()).find_map(differs)
 }
 
-/// Looks for swapped classes in the counts of each [`pair`]. Versions that agree no better than by chance pass, because
-/// real retrainings of a weak model do that.
+/// Looks for swapped classes in the counts of each [`pair`]. Classes that agree no better than by chance pass, because
+/// a weak model's scores are close to its threshold.
 #[must_use]
 pub fn swapped_classes(pairs: &Histogram) -> Option<OutputDifference> {
     let share = |stable: i32, candidate: i32| Share {
@@ -159,12 +198,47 @@ pub fn swapped_classes(pairs: &Histogram) -> Option<OutputDifference> {
         total: pairs.0.range(pair(stable, 0)..pair(stable + 1, 0)).map(|(_, count)| count).sum(),
     };
     pairs.0.keys().find_map(|bucket| {
-        let from = bucket >> CLASS_BITS;
-        let to = bucket - pair(from, 0);
+        let [from, to] = unpair(*bucket);
         let [moved, kept] = [share(from, to), share(to, to)];
         let is_swapped = kept.total > 0 && moved.value() - kept.value() > MARGIN && moved.exceeds(kept, 0.0);
         is_swapped.then_some(OutputDifference::Swap { from, to, moved, kept })
     })
+}
+
+/// Looks for unrelated scores in the counts of each [`score_pair`]. Two good models also order rows by chance if the
+/// rows are alike, so the stable version's scores must vary, and many of the candidate's must be far from them.
+#[must_use]
+pub fn unrelated_scores(pairs: &Histogram) -> Option<OutputDifference> {
+    // A row that is sent again and again is one sample.
+    let samples = pairs.0.len() as u64;
+    if samples < SAMPLES_MIN {
+        return None;
+    }
+    let buckets = |pair: i32| unpair(pair).map(|bucket| bucket - BUCKET_OFFSET);
+    let rows = || pairs.0.iter().map(|(pair, count)| (buckets(*pair), *count));
+    let [stable, candidate] = [0, 1].map(|version| {
+        let mut scores = Histogram::default();
+        rows().for_each(|(buckets, count)| scores.add(buckets[version], count));
+        scores
+    });
+
+    let ranks = [stable.ranks(), candidate.ranks()];
+    let covariance = |one: usize, other: usize| -> f64 {
+        let centered = |buckets: [i32; 2], version: usize| ranks[version][&buckets[version]] - 0.5;
+        rows().map(|(buckets, count)| count as f64 * centered(buckets, one) * centered(buckets, other)).sum()
+    };
+    let variance = (covariance(0, 0) * covariance(1, 1)).sqrt();
+    let correlation = if variance > 0.0 { (covariance(0, 1) / variance).clamp(-1.0, 1.0) } else { 0.0 };
+    let upper = (correlation.atanh() + STANDARD_ERRORS / (samples as f64 - 3.0).sqrt()).tanh();
+
+    let distance_min = inner_bound(stable.scale()) / 8.0;
+    let far = pairs.share(|pair| {
+        let [before, now] = buckets(pair).map(inner_bound);
+        (before - now).abs() > distance_min
+    });
+    let is_unrelated = correlation < UNRELATED_BELOW[0] && upper < UNRELATED_BELOW[1];
+    (is_unrelated && far.value() > MARGIN && stable.spread() > distance_min)
+        .then_some(OutputDifference::Unrelated { correlation, far })
 }
 
 /// Compares the values of one output, which are counted by [`bucket`].
@@ -196,7 +270,7 @@ pub fn number_difference(
         });
         let gap = |(_, larger, smaller): &(i32, Share, Share)| larger.value() - smaller.value();
         let (start, larger, smaller) = shares.max_by(|one, other| gap(one).total_cmp(&gap(other)))?;
-        let bound = f64::from(sign) * lower_bound(start);
+        let bound = inner_bound(sign * start);
         larger.exceeds(smaller, MARGIN).then_some(OutputDifference::Scale {
             is_candidate_larger,
             bound,
@@ -227,7 +301,7 @@ mod tests {
     #[test]
     fn a_bucket_begins_at_most_a_sixteenth_below_its_numbers() {
         for value in [1e-12, 0.3, 1.0, 416.0, 431.9, 2e12] {
-            let bound = lower_bound(bucket(value));
+            let bound = inner_bound(bucket(value));
             assert!(bound <= value && value < bound * 1.0625, "{value}: {bound}");
             assert_eq!(bucket(-value), -bucket(value));
         }
@@ -294,6 +368,47 @@ mod tests {
             let classes = random.random_range(1..6);
             let agreement = f64::from(index % 4) / 4.0;
             assert_eq!(swapped_classes(&pairs(random, rows, classes, agreement, |class| class)), None);
+        }
+    }
+
+    /// `scores` gets two uniform numbers from 0 to 1 for each row.
+    fn scored(random: &mut StdRng, rows: u64, scores: impl Fn(f64, f64) -> [f64; 2]) -> Histogram {
+        let mut pairs = Histogram::default();
+        for _ in 0..rows {
+            let [stable, candidate] = scores(random.random(), random.random()).map(bucket);
+            pairs.add(score_pair(stable, candidate), 1);
+        }
+        pairs
+    }
+
+    #[test]
+    fn unrelated_scores_are_found_although_their_distributions_are_equal() {
+        let random = &mut StdRng::seed_from_u64(5);
+        let cases: [fn(f64, f64) -> [f64; 2]; 5] = [
+            |a, b| [a, b],
+            |a, b| [price(a), price(b)],
+            |a, b| [a - 0.5, b - 0.5],
+            |a, _| [price(a), price(1.0 - a)],
+            |a, _| [a, 0.5],
+        ];
+        for (index, scores) in cases.into_iter().enumerate() {
+            assert!(unrelated_scores(&scored(random, 200, scores)).is_some(), "case {index}");
+        }
+    }
+
+    #[test]
+    fn noise_alike_rows_and_repeated_rows_do_not_make_scores_unrelated() {
+        let random = &mut StdRng::seed_from_u64(6);
+        let cases: [fn(f64, f64) -> [f64; 2]; 5] = [
+            |a, b| [price(a), price(0.6 * a + 0.4 * b)],
+            |a, _| [price(a), 1.5 * price(a)],
+            |a, b| [a / 20.0, b / 20.0],
+            |a, b| [100.0 + 10.0 * a, 100.0 + 900.0 * b],
+            |a, _| [(5.0 * a).floor(), 5.0 - (5.0 * a).floor()],
+        ];
+        for (index, scores) in cases.into_iter().cycle().take(500).enumerate() {
+            let rows = random.random_range(1..400);
+            assert_eq!(unrelated_scores(&scored(random, rows, scores)), None, "case {}", index % cases.len());
         }
     }
 
