@@ -51,6 +51,10 @@ pub enum Cause {
     Unreadable,
     #[error("the row is not UTF-8")]
     Encoding,
+    #[error(
+        "an empty line in a single column may be a missing value; if so, write \"\" in it or use --csv missing='' (`csv.missing` in a job), and otherwise remove it"
+    )]
+    EmptyLine,
     #[error("the value does not have the type of its column")]
     ColumnType,
     #[error("the value does not fit the model's input")]

@@ -256,6 +256,14 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
                 self.assertIn(f"{lines} look like rows", self.answers({"1.csv": text}, code=2)[1])
                 self.assertEqual(len(self.answers({"1.csv": text}, "--keep", "note", "--csv", "quotes=no")[0]), 4)
 
+    def test_a_null_of_a_single_column_is_not_dropped(self):
+        files = {"1.csv": "x\n1.5\n\n2.5\n"}
+        self.assertRegex(self.answers(files, code=1)[1], "line 3: an empty line.*--csv missing=''")
+        for advice, expected in [("--csv=missing=", ["1.5", "", "2.5"]), ("--max-errors=1", ["1.5", "2.5"])]:
+            self.assertEqual([row[0] for row in self.answers(files, "--keep", "x", advice)[0]], expected)
+        for text in ("\nx\n1.5\n2.5\n\n\n", "x\n\n1.5\n\n2.5\n\n", "x\r\r\n1.5\r\r\n2.5\r\r\n"):
+            self.assertEqual(len(self.answers({"1.csv": text})[0]), 2)
+
 
 class Choosing(unittest.TestCase):
     def test_folders_with_partitions_conditions_and_queries(self):

@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, Read};
 
-use memchr::{memchr_iter, memrchr_iter, memrchr2};
+use memchr::{memchr_iter, memrchr_iter, memrchr2_iter};
 
 use super::super::text::opened::ByteSource;
 use super::dialect::CsvDialect;
@@ -77,9 +77,12 @@ impl CsvBlocks {
         }
     }
 
-    /// End of the last complete record; `None` if the first one continues past the end of the text.
+    /// End of the last complete record; `None` if the first one continues past the end of the text. It includes
+    /// the empty lines below the record, so that one block has all of them.
     fn end_of_records(&self, text: &[u8]) -> Result<Option<usize>, RowsError> {
-        let mut end = memrchr2(b'\n', b'\r', text).map_or(0, |offset| offset + 1);
+        let begins_line = |offset: &usize| !matches!(text.get(*offset), None | Some(b'\n' | b'\r'));
+        let mut end =
+            memrchr2_iter(b'\n', b'\r', text).map(|offset| offset + 1).find(begins_line).unwrap_or(0);
         while end > 0 {
             let End { open_quote, line } = self.follow(&text[..end])?;
             let Some(begin) = open_quote else { return Ok(Some(end)) };
@@ -140,6 +143,14 @@ mod tests {
             count += 1;
         }
         assert!(read == text && count == 3, "{count} blocks");
+    }
+
+    #[test]
+    fn empty_lines_stay_in_the_block_of_the_row_above() {
+        let text = format!("x\r\n{}", format!("1{}", "\r\n".repeat(500)).repeat(1_500));
+        let mut blocks = blocks(&text);
+        assert!(!blocks.next().unwrap().unwrap().is_last);
+        assert!(blocks.next().unwrap().unwrap().text.starts_with(b"1\r\n"));
     }
 
     #[test]

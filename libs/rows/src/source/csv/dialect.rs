@@ -8,6 +8,7 @@ use super::form::CsvFormatOptions;
 use super::layout::{CsvLayout, Record, has_values, has_width, records, trim_delimiter};
 use super::preamble::{self, NO_ROWS};
 use super::rewritten::{Style, are_escaped};
+use super::single_column::SingleColumn;
 use super::{ending, header, lone_quotes};
 use crate::column::ColumnTraits;
 use crate::number_format::{DecimalMark, NumberFormat};
@@ -22,6 +23,8 @@ pub(in crate::source) struct CsvDialect {
     pub style: Style,
     /// Whether the user has stated what quotes mean.
     pub are_quotes_stated: bool,
+    /// Set if the lines of a CSV file have one value and no delimiter.
+    pub single_column: Option<SingleColumn>,
     /// Number of records before the first row: the column names and the lines above them.
     pub records_before_rows: usize,
     /// The column names as the file has them.
@@ -94,10 +97,13 @@ impl CsvDialect {
         let style = layout.style;
         let records_before_rows = preamble.first_row;
         let are_quotes_stated = form.quotes.is_some();
+        let single_column = (layout.width == 1 && columns.len() == 1)
+            .then(|| SingleColumn::new(lines.as_bytes(), style.has_quotes, records_before_rows));
         Ok(Self {
             delimiter,
             style,
             are_quotes_stated,
+            single_column,
             records_before_rows,
             header: preamble.names,
             columns,

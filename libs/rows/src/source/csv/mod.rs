@@ -19,6 +19,7 @@ mod preamble;
 mod reader;
 mod record;
 mod rewritten;
+mod single_column;
 mod text_lines;
 
 pub(super) use self::blocks::{Block, CsvBlocks};

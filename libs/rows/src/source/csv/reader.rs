@@ -1,5 +1,6 @@
 //! Reads the rows of a CSV text, as text.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{ArrayRef, StringBuilder};
@@ -12,6 +13,7 @@ use super::dialect::CsvDialect;
 use super::header;
 use super::lone_quotes::{self, ADVICE};
 use super::record::{RecordBuffer, RecordValues};
+use super::single_column::{empty_lines_at, line_ends};
 use crate::RowsError;
 use crate::quarantine::{Cause, RowWarnings};
 
@@ -21,7 +23,7 @@ pub(in crate::source) struct ColumnSelection {
     pub indexes: Vec<Option<usize>>,
     /// A row with fewer values is rejected.
     pub width_min: usize,
-    /// Words for a missing value.
+    /// Words for a missing value. The empty word stands for an empty line in a single column.
     pub missing: Vec<String>,
     /// Counts empty and short rows.
     pub passed: Arc<RowWarnings>,
@@ -32,6 +34,8 @@ pub(in crate::source) struct CsvReader<'a> {
     block: Block,
     next: RecordStart,
     record: RecordBuffer,
+    /// Empty lines before `next` that are yet to be returned as missing values.
+    missing_lines: Range<u64>,
     dialect: &'a CsvDialect,
     wanted: &'a ColumnSelection,
 }
@@ -46,7 +50,8 @@ impl<'a> CsvReader<'a> {
     pub(in crate::source) fn new(block: Block, dialect: &'a CsvDialect, wanted: &'a ColumnSelection) -> Self {
         let next = RecordStart { byte: 0, line: block.line };
         let passed_over = if block.is_first { dialect.records_before_rows } else { 0 };
-        let mut reader = Self { block, next, record: RecordBuffer::default(), dialect, wanted };
+        let mut reader =
+            Self { block, next, record: RecordBuffer::default(), missing_lines: 0..0, dialect, wanted };
         for _ in 0..passed_over {
             reader.read_record();
         }
@@ -56,17 +61,39 @@ impl<'a> CsvReader<'a> {
     /// Reads the next record, and returns its line; `None` at the end of the block. Empty lines are not
     /// records.
     fn read_record(&mut self) -> Option<u64> {
-        let text = &self.block.text;
-        while let Some(b'\n' | b'\r') = text.get(self.next.byte) {
-            self.next.line += u64::from(text[self.next.byte] == b'\n');
-            self.next.byte += 1;
-        }
-        let rest = text.get(self.next.byte..).filter(|rest| !rest.is_empty())?;
+        self.skip_line_ends();
+        let rest = self.block.text.get(self.next.byte..).filter(|rest| !rest.is_empty())?;
         let line = self.next.line;
         let count = self.record.read(rest, self.dialect.delimiter, self.dialect.style.has_quotes);
         self.next.line += memchr_iter(b'\n', &rest[..count]).count() as u64;
         self.next.byte += count;
         Some(line)
+    }
+
+    fn skip_line_ends(&mut self) {
+        let ends = line_ends(&self.block.text[self.next.byte..]);
+        self.next.line += memchr_iter(b'\n', ends).count() as u64;
+        self.next.byte += ends.len();
+    }
+
+    /// Reads the empty lines before the next record of a single column. They are missing values if the user says so.
+    /// Otherwise those between the header and the last row are ambiguous, and so are bad rows.
+    fn read_empty_lines(&mut self, reject: Reject<'_>) -> Result<(), RowsError> {
+        let Some(column) = self.dialect.single_column else { return Ok(()) };
+        let is_at_start = self.next.byte == 0;
+        let count = empty_lines_at(&self.block.text, self.next.byte);
+        self.skip_line_ends();
+        let is_at_end = self.block.is_last && self.next.byte == self.block.text.len();
+
+        let first = self.next.line.saturating_sub(count).max(1);
+        if self.wanted.missing.iter().any(String::is_empty) {
+            self.missing_lines = first..first + count;
+        } else if !is_at_start && !is_at_end {
+            for line in first + u64::from(column.is_double_spaced)..first + count {
+                reject(line, Cause::EmptyLine, Cause::EmptyLine.to_string(), Map::new())?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks the record that was just read, from the byte `start` and the line `line` on.
@@ -119,6 +146,15 @@ impl RowReader for CsvReader<'_> {
         // The line number of each row.
         let mut numbers = Vec::new();
         while numbers.len() < rows_max {
+            if self.missing_lines.is_empty() {
+                self.read_empty_lines(reject)?;
+            }
+            if let Some(line) = self.missing_lines.next() {
+                columns.iter_mut().for_each(StringBuilder::append_null);
+                numbers.push(line.cast_signed());
+                continue;
+            }
+
             let start = self.next.byte;
             let Some(line) = self.read_record() else { break };
             self.refuse_joined_rows(start, line)?;
@@ -191,7 +227,32 @@ mod tests {
         let text = "id,x,note\n1,4,late\n2,12\n3\n,,\n4,8,paid\n";
         assert_eq!(read(text, &wanted(1), 10), (vec![vec![2, 3, 6]], vec![4]));
         let one = ColumnSelection { width_min: 1, ..wanted(0) };
-        assert_eq!(read("text\ngood\n\"\"\n\nbad\n", &one, 10), (vec![vec![2, 3, 5]], vec![]));
+        assert_eq!(read("text\ngood\n\"\"\n\nbad\n", &one, 10), (vec![vec![2, 3, 5]], vec![4]));
+    }
+
+    #[test]
+    fn only_ambiguous_empty_lines_of_a_single_column_are_bad_rows() {
+        let one = ColumnSelection { width_min: 1, ..wanted(0) };
+        for (text, rows, bad) in [
+            ("x\n\n1\n2\n\n\n3\n", &[3, 4, 7][..], &[2, 5, 6][..]),
+            ("x\n\n1\n\n2\n", &[3, 5], &[2, 4]),
+            ("\nx\n1\n2\n\n\n", &[3, 4], &[]),
+            ("x\n\n1\n\n2\n\n", &[3, 5], &[]),
+            ("x\n\n1\n\n2", &[3, 5], &[]),
+            ("x\n\"a\n\nb\"\nc\n", &[2, 5], &[]),
+        ] {
+            for line_end in ["\n", "\r\n", "\r\r\n"] {
+                let text = text.replace('\n', line_end);
+                let (lines, rejected) = read(&text, &one, 1);
+                assert_eq!((lines.concat(), rejected), (rows.to_vec(), bad.to_vec()), "{text:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn empty_lines_are_rows_if_they_are_stated_to_be_missing_values() {
+        let one = ColumnSelection { width_min: 1, missing: vec![String::new()], ..wanted(0) };
+        assert_eq!(read("x\n\n1\n\n\n2\n\n", &one, 3), (vec![vec![2, 3, 4], vec![5, 6, 7]], vec![]));
     }
 
     #[test]

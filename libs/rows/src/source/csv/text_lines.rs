@@ -38,6 +38,7 @@ impl CsvDialect {
             delimiter: NO_DELIMITER,
             style: Style { has_quotes: false, ..Style::PLAIN },
             are_quotes_stated: false,
+            single_column: None,
             records_before_rows: 0,
             header: Vec::new(),
             columns: vec![column],
