@@ -264,6 +264,10 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
         for text in ("\nx\n1.5\n2.5\n\n\n", "x\n\n1.5\n\n2.5\n\n", "x\r\r\n1.5\r\r\n2.5\r\r\n"):
             self.assertEqual(len(self.answers({"1.csv": text})[0]), 2)
 
+    def test_two_stray_quotes_hide_no_rows_of_a_single_column(self):
+        files = {"1.csv": 'x\n1\n"big sale\nok\ntv 40"\n2\n3\n'}
+        self.assertIn("lines 3 to 5 look like rows", self.answers(files, code=2)[1])
+
 
 class Choosing(unittest.TestCase):
     def test_folders_with_partitions_conditions_and_queries(self):

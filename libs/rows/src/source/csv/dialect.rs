@@ -98,7 +98,7 @@ impl CsvDialect {
         let records_before_rows = preamble.first_row;
         let are_quotes_stated = form.quotes.is_some();
         let single_column = (layout.width == 1 && columns.len() == 1)
-            .then(|| SingleColumn::new(lines.as_bytes(), style.has_quotes, records_before_rows));
+            .then(|| SingleColumn::new(lines.as_bytes(), style, records_before_rows));
         Ok(Self {
             delimiter,
             style,

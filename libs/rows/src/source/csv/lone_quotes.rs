@@ -94,6 +94,10 @@ pub(super) fn has_lone_quotes(lines: &str, delimiter: u8) -> bool {
 /// Prose can have the right number of commas by chance, so there must be more evidence: numbers in their columns, tabs,
 /// or no space after any delimiter.
 pub(super) fn joins_rows(record: &[u8], dialect: &CsvDialect) -> bool {
+    if let Some(column) = dialect.single_column {
+        return column.joins_rows(record);
+    }
+
     let is_numeric = |column: &CsvColumn| matches!(column.kind, ColumnType::Integer | ColumnType::Number);
     let fits = |cell: &str, column: &CsvColumn| {
         !is_numeric(column)
