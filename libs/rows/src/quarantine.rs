@@ -55,6 +55,8 @@ pub enum Cause {
         "an empty line in a single column may be a missing value; if so, write \"\" in it or use --csv missing='' (`csv.missing` in a job), and otherwise remove it"
     )]
     EmptyLine,
+    #[error("the line looks like the units of the columns; remove it, or move it down if it is a row")]
+    Units,
     #[error("the value does not have the type of its column")]
     ColumnType,
     #[error("the value does not fit the model's input")]

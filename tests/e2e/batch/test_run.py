@@ -268,6 +268,11 @@ class FilesAsPeopleSaveThem(unittest.TestCase):
         files = {"1.csv": 'x\n1\n"big sale\nok\ntv 40"\n2\n3\n'}
         self.assertIn("lines 3 to 5 look like rows", self.answers(files, code=2)[1])
 
+    def test_a_line_of_units_with_a_gap_is_not_scored(self):
+        files = {"1.csv": "x,weight\n-,kg\n1,2\n3,4\n"}
+        self.assertIn("line 2: the line looks like the units", self.answers(files, code=1)[1])
+        self.assertEqual(self.answers(files, "--keep", "x,weight", "--max-errors", "1")[0], [["1", "2"], ["3", "4"]])
+
 
 class Choosing(unittest.TestCase):
     def test_folders_with_partitions_conditions_and_queries(self):

@@ -27,6 +27,8 @@ pub(in crate::source) struct CsvDialect {
     pub single_column: Option<SingleColumn>,
     /// Number of records before the first row: the column names and the lines above them.
     pub records_before_rows: usize,
+    /// Whether the record after the header is a line of units.
+    pub has_units: bool,
     /// The column names as the file has them.
     pub header: Vec<String>,
     pub columns: Vec<CsvColumn>,
@@ -65,7 +67,15 @@ impl CsvDialect {
         let preamble = preamble::find(lines, &all, layout.width, form.names)?;
         let names = header::distinct(&preamble.names);
         let mut notes = preamble.notes;
-        let rows = rows_in(&all[preamble.first_row..], layout.width, &preamble.names);
+        let mut rows = rows_in(&all[preamble.first_row..], layout.width, &preamble.names);
+        let has_units = has_values(&preamble.names)
+            && rows.split_first().is_some_and(|(first, below)| {
+                **first == all[preamble.first_row] && header::is_line_of_units(first, below)
+            });
+        if has_units {
+            rows.remove(0);
+        }
+
         let further: Vec<Record> = further
             .iter()
             .flat_map(|lines| read(lines.as_bytes()))
@@ -105,6 +115,7 @@ impl CsvDialect {
             are_quotes_stated,
             single_column,
             records_before_rows,
+            has_units,
             header: preamble.names,
             columns,
             marks,

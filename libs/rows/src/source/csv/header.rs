@@ -278,6 +278,27 @@ pub(super) fn has_known_units(line: &[String], rows: &[&Record]) -> bool {
     cells.iter().all(|cell| cell.number.is_none()) && units * 2 > words.len()
 }
 
+/// Whether `line`, which follows the header, has units and is not a row. A column without a unit has a gap, such as `-`.
+pub(super) fn is_line_of_units(line: &[String], rows: &[&Record]) -> bool {
+    if line.len() < 2 || line.iter().any(|cell| any_number(cell).is_some()) {
+        return false;
+    }
+    let cells = cells(line, rows);
+    let (gaps, words): (Vec<&Cell<'_>>, Vec<&Cell<'_>>) = cells.iter().partition(|cell| is_gap(cell.text));
+    if words.is_empty() {
+        // No column has a unit, unless dashes are how this file writes its missing values.
+        return gaps.iter().all(|gap| matches!(gap.text, "" | "-"))
+            && gaps.iter().any(|gap| gap.text == "-" && gap.is_above_numbers())
+            && !rows.iter().any(|row| row.iter().any(|cell| cell.trim() == "-"));
+    }
+
+    // With a word in a column of strings, the line may be a row such as `shirt,M`, so it needs more evidence.
+    let is_unlike_row = words.iter().all(|word| word.is_above_numbers())
+        || (gaps.iter().any(|gap| gap.is_above_numbers())
+            && words.iter().any(|word| word.is_above_numbers() && word.text.len() > 1));
+    is_unlike_row && has_known_units(line, rows)
+}
+
 /// Whether a line repeats a header of several columns, as in files that were joined. Each may have had a byte-order mark.
 pub(super) fn is_repeated<'a>(header: &[String], line: impl Iterator<Item = &'a str>) -> bool {
     let mut line = line.map(|cell| cell.trim_matches(['\u{feff}', '"', ' ']));

@@ -36,6 +36,8 @@ pub(in crate::source) struct CsvReader<'a> {
     record: RecordBuffer,
     /// Empty lines before `next` that are yet to be returned as missing values.
     missing_lines: Range<u64>,
+    /// Whether the next record is a line of units.
+    is_at_units: bool,
     dialect: &'a CsvDialect,
     wanted: &'a ColumnSelection,
 }
@@ -50,8 +52,16 @@ impl<'a> CsvReader<'a> {
     pub(in crate::source) fn new(block: Block, dialect: &'a CsvDialect, wanted: &'a ColumnSelection) -> Self {
         let next = RecordStart { byte: 0, line: block.line };
         let passed_over = if block.is_first { dialect.records_before_rows } else { 0 };
-        let mut reader =
-            Self { block, next, record: RecordBuffer::default(), missing_lines: 0..0, dialect, wanted };
+        let is_at_units = block.is_first && dialect.has_units;
+        let mut reader = Self {
+            block,
+            next,
+            record: RecordBuffer::default(),
+            missing_lines: 0..0,
+            is_at_units,
+            dialect,
+            wanted,
+        };
         for _ in 0..passed_over {
             reader.read_record();
         }
@@ -158,10 +168,15 @@ impl RowReader for CsvReader<'_> {
             let start = self.next.byte;
             let Some(line) = self.read_record() else { break };
             self.refuse_joined_rows(start, line)?;
+            let is_line_of_units = std::mem::take(&mut self.is_at_units);
             let Some(values) = self.record.values() else {
                 reject(line, Cause::Encoding, Cause::Encoding.to_string(), Map::new())?;
                 continue;
             };
+            if is_line_of_units {
+                reject(line, Cause::Units, Cause::Units.to_string(), self.by_name(values))?;
+                continue;
+            }
             if !self.is_row(values) {
                 self.wanted.passed.empty_row();
                 continue;
@@ -253,6 +268,25 @@ mod tests {
     fn empty_lines_are_rows_if_they_are_stated_to_be_missing_values() {
         let one = ColumnSelection { width_min: 1, missing: vec![String::new()], ..wanted(0) };
         assert_eq!(read("x\n\n1\n\n\n2\n\n", &one, 3), (vec![vec![2, 3, 4], vec![5, 6, 7]], vec![]));
+    }
+
+    #[test]
+    fn a_line_of_units_is_a_bad_row_also_with_gaps() {
+        for (line, is_bad) in [
+            (",-,kg", true),
+            ("-,NA,°C", true),
+            (",m,kg", true),
+            ("text,,kg", true),
+            (",-,-", true),
+            ("shirt,-,M", false),
+            ("shirt,-,-", false),
+            (",NA,NA", false),
+            (",-,5", false),
+        ] {
+            let text = format!("name,x,w\n{line}\nboot,1,2\nclog,3,4\n");
+            assert_eq!(read(&text, &wanted(1), 10).1, Vec::from_iter(is_bad.then_some(2)), "{line}");
+        }
+        assert!(read("x,w\n-,-\n1,2\n-,4\n", &wanted(1), 10).1.is_empty());
     }
 
     #[test]

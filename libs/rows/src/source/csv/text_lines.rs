@@ -40,6 +40,7 @@ impl CsvDialect {
             are_quotes_stated: false,
             single_column: None,
             records_before_rows: 0,
+            has_units: false,
             header: Vec::new(),
             columns: vec![column],
             marks: BTreeSet::new(),
