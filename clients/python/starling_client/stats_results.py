@@ -1,7 +1,9 @@
 """Removes the training rows from the results of statsmodels, whose `predict` needs only the parameters."""
 
+import ast
 import contextlib
 import copy
+import inspect
 import pickle
 import re
 from collections.abc import Sequence
@@ -13,8 +15,6 @@ from . import inspection
 from .errors import InvalidRequest
 
 COMPARED_ROWS = 100
-# A formula's function that learns from a whole column, with its first argument.
-LEARNING_CALL = re.compile(r"\b(?:center|standardize|scale|poly|bs|cr|cc|cs|te)\([^,)]*")
 CATEGORY_CALL = re.compile(r"\bC\([^,)]*")
 
 
@@ -41,6 +41,7 @@ def without_rows(results: Any, chosen: Sequence[Any] = ()) -> Any:
         reduced = reduced_copy(results)
         if hasattr(model, "formula"):
             # Loading evaluates the formula on its table.
+            reduced.model.data.formula = fixed_formula(model.data)
             reduced.model.data.frame = stand_in(model.data.frame, model.formula)
             if predicts_same(pickle.loads(cloudpickle.dumps(reduced)), results):
                 return reduced
@@ -53,18 +54,74 @@ def without_rows(results: Any, chosen: Sequence[Any] = ()) -> Any:
     )
 
 
+def fixed_formula(data: Any) -> Any:
+    """The formula with the numbers that patsy has learned from whole columns, such as means and knots."""
+    # Before version 0.15, it is called `design_info`.
+    spec = getattr(data, "model_spec", None) or data.design_info
+    codes = {
+        factor: f"I({ast.unparse(FixedCalls(info.state['transforms']).visit(ast.parse(info.state['eval_code'])))})"
+        for factor, info in getattr(spec, "factor_infos", {}).items()
+        if info.state.get("transforms")
+    }
+    if not codes:
+        return data.formula
+    terms = (":".join(codes.get(factor, factor.code) for factor in term.factors) or "1" for term in spec.terms)
+    return f"{data.formula.partition('~')[0]} ~ 0 + {' + '.join(terms)}"
+
+
+class FixedCalls(ast.NodeTransformer):
+    """Replaces each `NAME.transform(...)` in the code that patsy evaluates by a call that learns nothing."""
+
+    def __init__(self, transforms: dict[str, Any]) -> None:
+        self.transforms = transforms
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        self.generic_visit(node)
+        learned = self.transforms.get(ast.unparse(node.func).removesuffix(".transform"))
+        if learned is None:
+            return node
+        keywords = {str(one.arg): ast.unparse(one.value) for one in node.keywords}
+        given = inspect.signature(learned.transform).bind(*map(ast.unparse, node.args), **keywords).arguments
+        return ast.parse(fixed_call(learned, given), mode="eval").body
+
+
+def fixed_call(learned: Any, given: dict[str, Any]) -> str:
+    """`given` has the code of each argument. Raises for a transform that is not patsy's own."""
+
+    def literal(numbers: Any) -> Any:
+        return None if numbers is None else numbers.astype(float).tolist()
+
+    kind = type(learned).__name__
+    if kind == "TE":
+        return f"te({', '.join(given['args'])}, constraints={literal(learned._constraints)})"
+    if kind == "Center":
+        return f"({given['x']}) - {literal((learned._sum / learned._count).squeeze())}"
+    if kind == "Standardize":
+        options = {name: ast.literal_eval(code) for name, code in given.items() if name != "x"}
+        variance = learned.current_M2 / (learned.current_n - options.get("ddof", 0))
+        mean = literal(learned.current_mean.squeeze()) if options.get("center", True) else 0
+        scale = literal(variance.squeeze() ** 0.5) if options.get("rescale", True) else 1
+        return f"(({given['x']}) - {mean}) / {scale}"
+
+    knots = literal(learned._all_knots)
+    if kind == "BS":
+        bounds = learned._degree + 1
+        rest = f"degree={learned._degree}, include_intercept={given.get('include_intercept', False)}"
+    else:
+        bounds, rest = 1, f"constraints={literal(learned._constraints)}"
+    name = {"BS": "bs", "CR": "cr", "CC": "cc"}[kind]
+    inner = knots[bounds:-bounds]
+    return f"{name}({given['x']}, knots={inner}, lower_bound={knots[0]}, upper_bound={knots[-1]}, {rest})"
+
+
 def stand_in(frame: Any, formula: str) -> Any:
-    """A table from which the formula learns the same, and whose columns are sorted each by itself. A column keeps all
-    its values only if a function learns from them, and otherwise its categories or its extremes."""
-    learning, categorical = (" ".join(call.findall(formula)) for call in (LEARNING_CALL, CATEGORY_CALL))
+    """A table with only the categories or the extremes of each column that the formula names."""
+    categorical = " ".join(CATEGORY_CALL.findall(formula))
     columns = {}
     for name in (name for name in frame.columns if is_named(name, formula)):
-        values = frame[name].sort_values()
-        if not is_named(name, learning):
-            values = values.dropna().drop_duplicates()
-            if values.dtype.kind in "iufMm" and not is_named(name, categorical):
-                values = values.iloc[[0, -1]]
-        columns[name] = values
+        values = frame[name].sort_values().dropna().drop_duplicates()
+        is_number = values.dtype.kind in "iufMm" and not is_named(name, categorical)
+        columns[name] = values.iloc[[0, -1]] if is_number else values
     rows = range(max(map(len, columns.values())))
     return type(frame)({name: one.array[[row % len(one) for row in rows]] for name, one in columns.items()})
 
@@ -74,7 +131,7 @@ def is_named(column: Any, formula: str) -> bool:
 
 
 def predicts_same(loaded: Any, results: Any) -> bool:
-    """Compares all rows, because a category may be in only one. Sums of a sorted column differ by rounding."""
+    """Compares all rows, because a category may be in only one. Learned numbers differ by rounding."""
     import numpy
 
     frame = results.model.data.frame

@@ -264,8 +264,30 @@ def test_a_formula_is_uploaded_without_its_rows(pickled, kind):
     assert not any(value.tobytes() in written for value in np.concatenate([incomes, np.log(incomes)]))
     assert b"example.com" not in written
     loaded = pickle.loads(written)
-    assert loaded.model.data.frame.age.is_monotonic_increasing
+    assert loaded.model.data.frame.age.nunique() == 2
     np.testing.assert_allclose(loaded.predict(train), fitted.predict(train))
+
+
+@pytest.mark.long
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    "terms",
+    [
+        "bs(x, df=5) * plan",
+        "0 + bs(np.log(x), 3, None, 2, True) + plan:z",
+        "cr(x, df=4, constraints='center') + cc(z, df=3, constraints='center')",
+        "te(cr(x, df=3), cc(z, df=3), constraints='center')",
+        "I(center(x) ** 2) + scale(z, ddof=1):plan + standardize(x, center=False)",
+        "bs(center(Q('x')), df=4) + C(plan, Treatment('b'))",
+    ],
+)
+def test_a_formula_that_learns_from_columns_is_uploaded_without_their_values(pickled, terms):
+    random = np.random.default_rng(0)
+    train = pd.DataFrame(random.random((300, 3)), columns=["x", "z", "y"]).assign(plan=["a", "b", "c"] * 100)
+    fitted = formulas.ols(f"y ~ {terms}", train).fit()
+    written = pickled(fitted)
+    assert not any(value.tobytes() in written for value in np.sort(train[["x", "z", "y"]], axis=0)[1:-1].flat)
+    np.testing.assert_allclose(pickle.loads(written).predict(train[:9]), fitted.predict(train[:9]))
 
 
 @pytest.mark.long
