@@ -414,7 +414,7 @@ class NamedFiles(unittest.TestCase):
             archive.add(self.files, ".")
         refused = node.attempt("model", "push", "refused", tar)
         self.assertEqual(refused.returncode, 2)
-        self.assertIn(f".env in {tar} may hold secrets. Unpack it, and push the folder", refused.stderr)
+        self.assertRegex(refused.stderr, r"\.env may hold secrets.\n.* files of .*model.tar, and push that folder")
 
     def test_a_truncated_archive_is_refused(self):
         (self.files / "weights").write_bytes(random.Random(1).randbytes(100_000))

@@ -1,12 +1,17 @@
 """A push or a local run that would leave out a part of the model is refused, and its advice works."""
 
+import bz2
 import json
 import lzma
 import os
 import pickle
 import re
 import shutil
+import struct
+import threading
 import zipfile
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from unittest import mock
 
 import joblib
@@ -162,6 +167,73 @@ def test_the_training_rows_in_results_of_statsmodels_stop_a_push(node, tmp_path)
     file.write_bytes(pickle.dumps(formula))
     write(tmp_path, {".starlingignore": said.split()[-1]})
     node.run("model", "push", "rows", file)
+
+
+def lz4(content):
+    """A frame with one stored block."""
+    return b"\x04\x22\x4d\x18\x60\x70\x73" + struct.pack("<I", len(content) | 1 << 31) + content + bytes(4)
+
+
+RESULTS = pickle.dumps(sm.OLS(np.sin(ROWS.cents), ROWS).fit())
+COMPRESSIONS = {
+    "xz": lzma.compress,
+    "lzma": lambda content: lzma.compress(content, lzma.FORMAT_ALONE),
+    "bz2": bz2.compress,
+    "lz4": lz4,
+}
+
+
+@pytest.mark.parametrize("ending", COMPRESSIONS)
+def test_training_rows_stop_a_push_in_any_compression(node, tmp_path, ending):
+    write(tmp_path, {(name := f"sm.pkl.{ending}"): COMPRESSIONS[ending](RESULTS)})
+    for path in tmp_path, tmp_path / name:
+        assert f"{name} holds the training rows" in refusal(node, "model", "push", "compressed", path)
+
+
+def test_training_rows_stop_a_push_of_named_steps(node, tmp_path):
+    write(tmp_path, {"scaler.pkl": pickle.dumps(SCALER), "sm.pkl": RESULTS})
+    said = refusal(node, "model", "push", "named", tmp_path / "scaler.pkl", tmp_path / "sm.pkl")
+    assert "sm.pkl holds the training rows" in said and f"{tmp_path}/.starlingignore" in said
+
+
+@pytest.fixture
+def downloads(tmp_path):
+    """The address under which a web server has the files of `tmp_path`."""
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+PRIVATE = {
+    "sm.pkl holds the training rows": {"sm.pkl": RESULTS},
+    ".env may hold secrets": {"model.py": CODE, ".env": "KEY=1"},
+    "the data in patients.csv": {"model.pkl": pickle.dumps(MODEL), "patients.csv": "x\n1\n", "sample.csv": "x\n1\n"},
+}
+
+
+@pytest.mark.parametrize("reason", PRIVATE)
+@pytest.mark.parametrize("form", ["local tar", "downloaded tar", "downloaded gztar"])
+def test_archives_and_downloads_are_checked_like_folders(node, tmp_path, downloads, form, reason):
+    place, kind = form.split()
+    archive = shutil.make_archive(tmp_path / "model", kind, write(tmp_path / "files", PRIVATE[reason]))
+    source = archive if place == "local" else archive.replace(str(tmp_path), downloads)
+    said = refusal(node, "model", "push", "archived", source, "--trust-code")
+    assert reason in said and f"files of {source}, and push that folder" in said and "sample.csv" not in said
+
+
+def test_a_downloaded_pickle_is_checked(node, tmp_path, downloads):
+    write(tmp_path, {"sm.pkl": RESULTS})
+    said = refusal(node, "model", "push", "fetched", f"{downloads}/sm.pkl", "--trust-code")
+    assert "sm.pkl holds the training rows" in said
+
+
+def test_a_tar_stops_at_a_table_that_a_push_of_its_folder_leaves_out(node, tmp_path):
+    folder = write(tmp_path / "files", {"model.onnx": ECHO, "patients.csv": "x\n1\n"})
+    said = refusal(node, "model", "push", "whole", shutil.make_archive(folder, "tar", folder))
+    assert "the data in patients.csv" in said
+    write(folder, {".starlingignore": "!/patients.csv"})
+    accepted(node, "whole", shutil.make_archive(folder, "tar", folder))
 
 
 def mlmodel(loader):

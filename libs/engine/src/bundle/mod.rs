@@ -24,6 +24,7 @@ mod left_out;
 mod nested;
 pub(crate) mod options;
 mod pack;
+pub mod private_files;
 pub(crate) mod python_files;
 mod python_form;
 mod safetensors;
@@ -66,7 +67,6 @@ pub(crate) use text_files::{
     ADAPTER_CONFIG, ADDED_TOKENS, CONFIG, MODULES, OPTIONS, PIPELINE_CONFIG, SETFIT_FILES, SPECIAL_TOKENS,
     TOKENIZER, TOKENIZER_CONFIG, TRANSFORMER_CONFIG, TextFiles, VOCABULARY, WEIGHTS,
 };
-pub use training_rows::holds_training_rows;
 pub use unpack::{is_bundle, is_compressed_bundle, is_unpacked_in, unpack};
 
 /// Name of the model in every bundle that is packed here.
@@ -136,6 +136,9 @@ pub enum BundleError {
     /// Nothing at the top of a folder looks like a model. The text is empty, or advises on a PyTorch or Keras file.
     #[error("{NO_MODEL}{0}")]
     NothingAtTop(String),
+    /// Files hold secrets or training data. The text names them, and has the advice.
+    #[error("nothing was uploaded: {0}")]
+    Private(String),
     #[error("there are more than {limit} {what}; at most {limit} are allowed")]
     TooMany {
         /// Name of the counted objects, in the plural.

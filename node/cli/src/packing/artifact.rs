@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 use starling_api::version_settings::{LiveOptions, ModelOptions, VersionSpec};
 use starling_connectors::sources;
-use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
+use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE, private_files};
 use starling_engine::mlserver::{SETTINGS_FILE, SETTINGS_OPTION, SETTINGS_OPTION_NAME};
 use starling_engine::remote::{REMOTE_FILE, RemoteFile};
 use starling_engine::{SAMPLE_TABLES, prediction_tables};
@@ -17,7 +17,7 @@ use starling_proto::admin::Origin;
 use tempfile::{NamedTempFile, TempDir};
 
 use super::local_archive::LocalArchive;
-use super::{nested_model, packed_files, private_files};
+use super::{nested_model, packed_files};
 use crate::CliError;
 use crate::arguments::text_input;
 use crate::commands::models::import_mlserver::is_server_state;
@@ -297,19 +297,15 @@ impl LocalArtifact {
         }
     }
 
-    /// Refuses a local folder or tar with secrets, or a folder or pickle with training data. Blocks the thread.
+    /// Refuses files with secrets or training data. Blocks the thread.
     pub fn check_private_files(&self) -> Result<(), CliError> {
-        match &self.source {
-            // A downloaded source has no folder to which the user could add rules.
-            Source::Bundle(contents) if self.origin.is_none() => {
-                private_files::check_contents(contents).map_err(|error| self.name_archive(error))
-            }
-            Source::File(path) if self.origin.is_none() && bundle::is_bundle(path).unwrap_or(false) => {
-                private_files::check_tar(path)
-            }
-            Source::File(path) if self.origin.is_none() => private_files::check_file(path),
-            _ => Ok(()),
-        }
+        let original = self.origin.as_ref().map(|origin| origin.source.as_str());
+        let checked = match &self.source {
+            Source::Bundle(contents) => private_files::check_contents(contents, original),
+            Source::File(path) => private_files::check_file(path, &std::env::temp_dir(), original),
+            Source::InCluster => Ok(()),
+        };
+        checked.map_err(|error| self.name_archive(CliError::Local(error.to_string())))
     }
 
     /// Lines that tell the user what is packed; none for a file that is sent as it is. Blocks the thread.

@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde::Deserialize;
-use starling_engine::bundle::{ExcludedFolder, IGNORE_FILE};
+use starling_engine::bundle::{BundleError, ExcludedFolder, IGNORE_FILE, private_files};
 
-use super::private_files;
 use crate::{CliError, output};
 
 #[derive(Debug, Args)]
@@ -52,9 +51,10 @@ pub fn run(args: &CheckFilesArgs) -> Result<(), CliError> {
         projects.entry(file.project(&working_dir)).or_default().push(file);
     }
 
+    let refused = |error: BundleError| CliError::Local(error.to_string());
     let mut left_out = Vec::new();
     for (folder, members) in projects {
-        let rules = private_files::read_rules(folder)?;
+        let rules = private_files::read_rules(folder).map_err(refused)?;
         let mut names: BTreeSet<&str> = BTreeSet::new();
         let mut chosen: BTreeSet<&Path> = BTreeSet::new();
         for file in members {
@@ -66,9 +66,8 @@ pub fn run(args: &CheckFilesArgs) -> Result<(), CliError> {
                 chosen.extend(file.is_chosen.then_some(name));
             }
         }
-        private_files::check(folder, &rules, &names, &BTreeSet::new(), |name| {
-            chosen.contains(Path::new(name))
-        })?;
+        let has_chosen = |name: &str| chosen.contains(Path::new(name));
+        private_files::check(folder, &rules, &names, &BTreeSet::new(), has_chosen, None).map_err(refused)?;
     }
     output::print_line(&serde_json::json!(left_out).to_string())
 }

@@ -7,7 +7,6 @@ pub(crate) mod check_files;
 pub(crate) mod local_archive;
 pub(crate) mod nested_model;
 mod packed_files;
-mod private_files;
 pub(crate) mod push_from;
 pub mod source_config;
 pub(crate) mod step_files;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use starling_connectors::sources::ModelSource;
+use starling_engine::bundle::private_files::NAMED_STEPS_RULES;
 use starling_engine::bundle::{
     BundleError, Contents, IGNORE_FILE, ModelFiles, ModelKind, OPTIONS_FILE, STEPS_OPTION, is_keyword_step,
     split_step, step_kind,
@@ -190,8 +191,7 @@ fn add_links(links: &mut BTreeMap<PathBuf, PathBuf>, files: &[(PathBuf, PathBuf)
 fn write_folder(links: &BTreeMap<PathBuf, PathBuf>, steps: &[String]) -> io::Result<TempDir> {
     let folder = tempfile::tempdir()?;
     std::fs::write(folder.path().join(OPTIONS_FILE), json!({ STEPS_OPTION: steps }).to_string())?;
-    // The user has named each of these files.
-    std::fs::write(folder.path().join(IGNORE_FILE), "!*")?;
+    std::fs::write(folder.path().join(IGNORE_FILE), NAMED_STEPS_RULES)?;
     for (name, file) in links {
         let link = folder.path().join(name);
         link.parent().map(std::fs::create_dir_all).transpose()?;

@@ -49,6 +49,9 @@ pub async fn fetch(
             .map_err(|error| copy.name_source(error))?;
         version.artifact.origin =
             copy.source.as_ref().map(|source| model_sources::origin(source, spec.adds_files()));
+        if !known.iter().any(|stored| stored.sha256 == version.artifact.sha256) {
+            version.artifact.check_private_files()?;
+        }
         version.notes = version.notes.clone().with_fetched(&copy.path);
         copies.push(copy);
     }

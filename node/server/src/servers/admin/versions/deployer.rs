@@ -20,7 +20,7 @@ use starling_connectors::sources::{Buckets, identity};
 use starling_control::automations::{Deploy, NewVersion, PushOutcome, StepError};
 use starling_domain::rollouts::RolloutSpec;
 use starling_domain::{Model, Ordinal, Phase, Principal, RolloutName, Version};
-use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE};
+use starling_engine::bundle::{self, BundleError, Contents, ModelKind, OPTIONS_FILE, private_files};
 use starling_proto::admin::push_version_request::{Header, Part};
 use starling_proto::admin::rollouts_server::Rollouts;
 use starling_proto::admin::{PushVersionRequest, StartRolloutRequest};
@@ -324,6 +324,13 @@ fn pack(fetched: &Path, scratch: &Path, options: Option<&LiveOptions>) -> Result
 
     // A single model file needs no archive around it.
     let contents = contents.filter(|contents| contents.single_file() != Some(path.as_path()));
+    let original = Some("the source");
+    let checked = match &contents {
+        Some(contents) => private_files::check_contents(contents, original),
+        None => private_files::check_file(&path, scratch, original),
+    };
+    checked.map_err(StepError::permanent)?;
+
     let package = Package { path, contents, kind, sha256: String::new(), has_additions };
     let mut hasher = IoWrapper(Sha256::new());
     write(&package, &mut hasher).map_err(StepError::permanent)?;

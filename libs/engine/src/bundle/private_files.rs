@@ -1,17 +1,23 @@
 //! Refuses to upload files that look like secrets, tables that Git ignores or that the model cannot read, and pickles
 //! with training rows, until `.starlingignore` decides.
+//!
+//! An `original` names the tar or the source of which the files are a temporary copy, where nobody can add rules.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use starling_engine::bundle::{Contents, GitIgnore, IGNORE_FILE, IgnoreRules, holds_training_rows};
-use starling_engine::{SAMPLE_TABLES, prediction_tables};
 use starling_strings::list_first;
+use tar::EntryType;
+use tempfile::TempDir;
 
-use crate::CliError;
+use super::training_rows::{TrainingRows, training_rows};
+use super::{BundleError, Contents, GitIgnore, IGNORE_FILE, IgnoreRules, inner_path, is_bundle, unpack};
+use crate::{SAMPLE_TABLES, prediction_tables};
 
+/// The rules of a folder with links to steps that the user has named. Each is checked like a file that is pushed alone.
+pub const NAMED_STEPS_RULES: &str = "# Links to named steps\n!*";
 /// A refusal names this many files of each kind. With more files, the tables of a folder share a rule.
 const NAMES_MAX: usize = 10;
 /// The header of a private key appears within this many bytes, also after a certificate or inside JSON.
@@ -38,71 +44,115 @@ const TABLE_EXTENSIONS: [&str; 14] = [
 ];
 const COMPRESSIONS: [&str; 6] = [".gz", ".bz2", ".xz", ".zst", ".lz4", ".zip"];
 
-/// Checks the files that a push packs from a folder. Blocks on file I/O.
-pub(super) fn check_contents(contents: &Contents) -> Result<(), CliError> {
+/// Checks the files that a push packs. Blocks on file I/O.
+pub fn check_contents(contents: &Contents, original: Option<&str>) -> Result<(), BundleError> {
+    let mut files = contents.files().values();
     let Some(folder) = contents.folder() else {
-        return contents.files().values().map(PathBuf::as_path).try_for_each(check_file);
+        return files.try_for_each(|file| check_alone(file, original));
     };
-    let samples = SAMPLE_TABLES.into_iter().map(str::to_owned).chain(prediction_tables());
-    let samples = Vec::from_iter(samples.filter_map(|name| contents.file(&name)?.canonicalize().ok()));
-    let names = contents.files().values().filter_map(|file| file.strip_prefix(folder).ok()?.to_str());
-    let is_sample = |name: &str| folder.join(name).canonicalize().is_ok_and(|file| samples.contains(&file));
-    let unread = contents.unread_tables(|name| table_extension(name).is_some());
-    check(folder, &read_rules(folder)?, &names.collect(), &unread, is_sample)
-}
-
-/// Checks a file that is pushed without its folder. The rules of that folder can allow it. Blocks on file I/O.
-pub(super) fn check_file(file: &Path) -> Result<(), CliError> {
-    let (Some(folder), Some(name)) = (file.parent(), file.file_name()) else { return Ok(()) };
-    if !holds_training_rows(file) || read_rules(folder)?.allows(Path::new(name)) {
-        return Ok(());
+    if std::fs::read(folder.join(IGNORE_FILE)).is_ok_and(|rules| rules == NAMED_STEPS_RULES.as_bytes()) {
+        return files.try_for_each(|link| {
+            check_alone(&link.canonicalize().map_err(|error| BundleError::io(link, error))?, original)
+        });
     }
-    Err(training_rows_error(folder, &name.to_string_lossy()))
+    let samples = Vec::from_iter(sample_names().filter_map(|name| contents.file(&name)?.canonicalize().ok()));
+    let names = files.filter_map(|file| file.strip_prefix(folder).ok()?.to_str());
+    let is_sample = |name: &str| folder.join(name).canonicalize().is_ok_and(|file| samples.contains(&file));
+    let unread = contents.unread_tables(is_table);
+    check(folder, &read_rules(folder)?, &names.collect(), &unread, is_sample, original)
 }
 
-fn training_rows_error(folder: &Path, name: &str) -> CliError {
-    CliError::Local(format!(
-        "nothing was uploaded: {name} holds the training rows of a statsmodels model. Push the results with the \
-         Python client, or pickle `starling_client.stats_results.without_rows(results)`.\n\
-         To upload the rows, add this line to {}.\n!/{}",
-        folder.join(IGNORE_FILE).display(),
-        escaped(name),
-    ))
+/// Checks a file that is uploaded as it is. A tar is unpacked below `scratch` meanwhile. Blocks on file I/O.
+pub fn check_file(file: &Path, scratch: &Path, original: Option<&str>) -> Result<(), BundleError> {
+    if !is_bundle(file)? {
+        return check_alone(file, original);
+    }
+    let folder = TempDir::new_in(scratch).map_err(|error| BundleError::io(scratch, error))?;
+    let name = file.display().to_string();
+    check_tar(file, folder.path(), Some(original.unwrap_or(&name)))
 }
 
-/// Checks a tar, which is uploaded as it is. The node reports one that cannot be read. Blocks on file I/O.
-pub(super) fn check_tar(path: &Path) -> Result<(), CliError> {
-    let Ok(mut archive) = File::open(path).map(tar::Archive::new) else { return Ok(()) };
-    let mut secrets = Vec::new();
+/// Checks a file that is pushed without its folder. The rules of that folder can allow it.
+fn check_alone(file: &Path, original: Option<&str>) -> Result<(), BundleError> {
+    let (Some(folder), Some(name)) = (file.parent(), file.file_name()) else { return Ok(()) };
+    match training_rows(file) {
+        Some(rows) if !read_rules(folder)?.allows(Path::new(name)) => {
+            Err(training_rows_error(rows, &name.to_string_lossy(), &rules_file(folder, original)))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// All members are uploaded, also those that a push of the folder would leave out.
+fn check_tar(path: &Path, folder: &Path, original: Option<&str>) -> Result<(), BundleError> {
+    match unpack(path, folder) {
+        // The node refuses such a tar.
+        Ok(()) | Err(BundleError::Member { .. } | BundleError::TooMany { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    let mut archive = tar::Archive::new(File::open(path).map_err(|error| BundleError::io(path, error))?);
+    let mut names = Vec::new();
     for member in archive.entries_with_seek().into_iter().flatten().map_while(Result::ok) {
         let name = String::from_utf8_lossy(&member.path_bytes()).trim_start_matches("./").to_owned();
-        if member.size() > 0 && (is_named_like_a_secret(&name) || has_private_key(member)) {
-            secrets.push(name);
+        if member.header().entry_type() == EntryType::Regular && inner_path(&name).is_ok() {
+            names.push(name);
         }
     }
-    if secrets.is_empty() {
-        return Ok(());
+
+    let contents = Contents::new(folder, &[]).ok();
+    let tables = Vec::from_iter(names.iter().filter(|name| is_table(name)).map(|name| folder.join(name)));
+    let mut unread = BTreeSet::new();
+    if let Some(contents) = &contents {
+        unread = contents.unread_tables(is_table);
+        let left_out = tables.iter().filter(|table| contents.files().values().all(|file| file != *table));
+        unread.extend(left_out.map(PathBuf::as_path));
     }
-    Err(CliError::Local(format!(
-        "nothing was uploaded: {} in {} may hold secrets. Unpack it, and push the folder",
-        list_first(&secrets, NAMES_MAX),
-        path.display()
-    )))
+    let is_sample = |name: &str| sample_names().any(|sample| sample == name);
+    let names = BTreeSet::from_iter(names.iter().map(String::as_str));
+    check(folder, &read_rules(folder)?, &names, &unread, is_sample, original)
 }
 
-pub(super) fn read_rules(folder: &Path) -> Result<IgnoreRules, CliError> {
-    IgnoreRules::new(folder).map_err(|error| CliError::Local(format!("{}: {error}", folder.display())))
+fn sample_names() -> impl Iterator<Item = String> {
+    SAMPLE_TABLES.into_iter().map(str::to_owned).chain(prediction_tables())
+}
+
+/// Where the user adds rules.
+fn rules_file(folder: &Path, original: Option<&str>) -> String {
+    match original {
+        Some(name) => format!("{IGNORE_FILE} in a folder with the files of {name}, and push that folder"),
+        None => folder.join(IGNORE_FILE).display().to_string(),
+    }
+}
+
+fn training_rows_error(rows: TrainingRows, name: &str, rules_file: &str) -> BundleError {
+    let problem = match rows {
+        TrainingRows::Found => {
+            "holds the training rows of a statsmodels model. Push the results with the Python client, or pickle \
+             `starling_client.stats_results.without_rows(results)`.\nTo upload the rows"
+        }
+        TrainingRows::Unknown => {
+            "cannot be searched for training rows, because its compression needs `python3` with the modules lzma \
+             and bz2. Install that, or compress the file with gzip.\nTo upload it unchecked"
+        }
+    };
+    BundleError::Private(format!("{name} {problem}, add this line to {rules_file}.\n!/{}", escaped(name)))
+}
+
+/// The error names the folder. Blocks on file I/O.
+pub fn read_rules(folder: &Path) -> Result<IgnoreRules, BundleError> {
+    IgnoreRules::new(folder).map_err(|error| BundleError::NoModel(format!("{}: {error}", folder.display())))
 }
 
 /// `names` are all files to upload, relative to `folder`. `unread` has the paths of the tables that the model
 /// cannot read. Files that the user `has_chosen` pass. Blocks on file I/O.
-pub(super) fn check(
+pub fn check(
     folder: &Path,
     rules: &IgnoreRules,
     names: &BTreeSet<&str>,
     unread: &BTreeSet<&Path>,
     has_chosen: impl Fn(&str) -> bool,
-) -> Result<(), CliError> {
+    original: Option<&str>,
+) -> Result<(), BundleError> {
     let mut git = GitIgnore::new(folder);
     let mut secrets = Vec::new();
     let mut tables = Vec::new();
@@ -116,12 +166,12 @@ pub(super) fn check(
         }
         if is_named_like_a_secret(name) || File::open(&file).is_ok_and(has_private_key) {
             secrets.push(name);
-        } else if table_extension(name).is_some() && git.ignores(Path::new(name)) {
+        } else if is_table(name) && git.ignores(Path::new(name)) {
             tables.push(name);
         } else if unread.contains(file.as_path()) {
             needless.push(name);
-        } else if with_rows.is_none() && holds_training_rows(&file) {
-            with_rows = Some(name);
+        } else if with_rows.is_none() {
+            with_rows = training_rows(&file).map(|rows| (rows, name));
         }
     }
 
@@ -137,13 +187,13 @@ pub(super) fn check(
         let listed = list_first(&needless, NAMES_MAX);
         reasons.push(format!("the model does not seem to read the data in {listed}"));
     }
+    let rules_file = rules_file(folder, original);
     if reasons.is_empty() {
-        return with_rows.map_or(Ok(()), |name| Err(training_rows_error(folder, name)));
+        return with_rows.map_or(Ok(()), |(rows, name)| Err(training_rows_error(rows, name, &rules_file)));
     }
-    Err(CliError::Local(format!(
-        "nothing was uploaded: {}.\nAdd these lines to {}. To upload a file, put ! before its line.\n{}",
+    Err(BundleError::Private(format!(
+        "{}.\nAdd these lines to {rules_file}. To upload a file, put ! before its line.\n{}",
         reasons.join(", and "),
-        folder.join(IGNORE_FILE).display(),
         Vec::from_iter(rules_for(&secrets.into_iter().chain(tables).chain(needless).collect(), names))
             .join("\n"),
     )))
@@ -173,6 +223,10 @@ fn escaped(name: &str) -> String {
         _ => letter.to_string(),
     });
     letters.collect()
+}
+
+fn is_table(name: &str) -> bool {
+    table_extension(name).is_some()
 }
 
 /// Returns an extension such as `csv` or `CSV.gz`, or `None` if the file is not a table.
