@@ -1,6 +1,5 @@
 """Matches labels or rewards with predictions."""
 
-import warnings
 from typing import Any
 
 from . import frames
@@ -52,12 +51,10 @@ def check_row_numbers(value_index: Any, predictions: Any) -> None:
         return
     # `pandas.concat` keeps the count of one part.
     count = max(predictions.attrs[NUMBERED_ROWS], index.max() + 1)
-    is_within = value_index.isin(range(count)).all()
-    if is_within and value_index.is_monotonic_increasing:
-        return
-    if not counts_from_zero(value_index) and not (is_within and len(value_index) < count):
-        raise InvalidRequest(f"{problem}; {REMEDIES}")
-    warnings.warn(f"{problem}, which is read as row numbers; if that is wrong, {REMEDIES}", stacklevel=4)
+    if not (value_index.isin(range(count)).all() and value_index.is_monotonic_increasing):
+        raise InvalidRequest(
+            f"{problem}; {REMEDIES}. If their index has these row numbers, pass `labels.reindex(predictions.index)`"
+        )
 
 
 def counts_from_zero(index: Any) -> bool:

@@ -59,6 +59,16 @@ def test_labels_of_a_test_split_are_matched_with_row_numbers_only_by_position():
     assert alignment.aligned(labels.to_numpy(), predictions) == ["a", "b", "c"]
 
 
+def test_the_labels_of_a_whole_table_are_not_matched_with_the_row_numbers_of_a_part():
+    predictions, labels = pd.DataFrame({"starling_row": range(2)}), pd.Series(["a", "b", "c", "d"])
+    predictions.attrs[alignment.NUMBERED_ROWS] = 2
+    with pytest.raises(InvalidRequest, match=r"only row numbers.*labels.reindex\(predictions.index\)"):
+        alignment.aligned(labels, predictions)
+    assert alignment.aligned(labels.reindex(predictions.index), predictions) == ["a", "b"]
+    predictions.index = labels.index[2:]
+    assert alignment.aligned(labels, predictions) == ["c", "d"]
+
+
 @pytest.mark.parametrize("labels", [[1], pd.Series([1, 0], ["x", "y"]), pd.Series([1, 0], ["a", "a"])])
 def test_too_few_labels_or_an_unrelated_or_ambiguous_index_are_refused(labels):
     with pytest.raises(InvalidRequest, match="each of the 2 predictions|does not match"):

@@ -889,8 +889,8 @@ class Labels(unittest.TestCase):
             ("a sorted part of a split", array, [2, 7], "refused"),
             ("all rows, shuffled", array, [2, 0, 3, 1], "refused"),
             ("the last rows", array, range(2, 6), "refused"),
-            ("the first rows", array, range(9), "warned"),
-            ("some rows, reversed", array, [3, 1], "warned"),
+            ("the first rows", array, range(9), "refused"),
+            ("some rows, reversed", array, [3, 1], "refused"),
             ("the index of the rows", array.set_axis([9, 2, 7, 0]), [0, 9, 5], "matched"),
             ("a table of an array", table, [9, 2, 7, 0], "refused"),
             ("a table, shuffled", table, [2, 0, 3, 1], "matched"),
@@ -902,15 +902,13 @@ class Labels(unittest.TestCase):
             ("no overlap", array, list("abcd"), "refused"),
         ]:
             labels = pd.Series(list(index), index)
-            with self.subTest(name), warnings.catch_warnings(record=True) as warned:
-                warnings.simplefilter("always")
+            with self.subTest(name):
                 if expected == "refused":
                     with self.assertRaisesRegex(starling.InvalidRequest, "to_numpy.*predictions.index"):
                         alignment.aligned(labels, predictions)
                     continue
                 matched = [row if row in index else None for row in predictions.index]
                 self.assertEqual(alignment.aligned(labels, predictions), matched)
-                self.assertEqual(bool(warned), expected == "warned")
 
     def test_rows_without_an_index_refuse_shuffled_labels(self):
         node.serve("numbers", "v1", sum_of("a"))
