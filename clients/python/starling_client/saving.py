@@ -134,6 +134,9 @@ class Saver(cloudpickle.Pickler):  # type: ignore[misc]
         if inspection.is_a(saved, "statsmodels", "ModelData"):
             create, arguments, state, *rest = saved.__reduce_ex__(self.proto)
             return create, arguments, with_formula_columns(state), *rest
+        if is_own_object(saved):
+            for name, value in pickled_attributes(saved, self.proto).items():
+                refuse_large_table(f"`{type(saved).__name__}`", name, value, self.chosen)
         is_table = type(saved).__name__ in ("DataFrame", "Series") and is_data(saved)
         if is_table and all(saved is not one for one in self.named):
             warnings.warn(f"the model holds a table of {len(saved)} rows, so all of them are uploaded", stacklevel=1)
@@ -182,6 +185,23 @@ def is_of_client(function: types.FunctionType) -> bool:
     return function.__globals__.get("__package__") == __package__
 
 
+def is_own_object(value: Any) -> bool:
+    """Whether its class is from the notebook or the project. A library's estimator may need its table."""
+    name = type(value).__module__
+    if isinstance(value, type) or str(name).startswith(f"{__package__}."):
+        return False
+    file = getattr(sys.modules.get(name), "__file__", None)
+    return name == "__main__" or bool(file and inspection.is_own(file))
+
+
+def pickled_attributes(value: Any, protocol: int) -> dict[str, Any]:
+    """`__getstate__` may leave some out. An error is left to the pickler, which may have another way."""
+    with contextlib.suppress(Exception):
+        state = value.__reduce_ex__(protocol)[2]
+        return state if isinstance(state, dict) else {}
+    return {}
+
+
 def globals_in(code: types.CodeType) -> Iterator[str]:
     yield from (one.argval for one in dis.get_instructions(code) if one.opname in ("LOAD_GLOBAL", "LOAD_NAME"))
     for inner in code.co_consts:
@@ -193,7 +213,7 @@ def refuse_large_table(function: str, name: str, value: Any, chosen: Sequence[An
     if rows > LOOKUP_ROWS_MAX:
         raise InvalidRequest(
             f"{function} uses `{name}`, so a table of {rows} rows would be uploaded with it. Compute what it needs "
-            "outside of the function, such as a column's mean, and use only the result. If the nodes need all rows, as "
+            "beforehand, such as a column's mean, and keep only the result. If the nodes need all rows, as "
             "of a lookup table, add the table to the push's `tables=[...]`"
         )
 

@@ -382,6 +382,16 @@ class Client(unittest.TestCase):
         self.assertRegex(str([it.message for it in warned]), rf"a table of {len(ROWS)} rows")
         self.assertNotIn(b"people.csv", pulled("holds").read_bytes())
 
+    def test_a_large_table_in_an_object_of_the_notebook_must_be_listed(self):
+        cell = {"__name__": "__main__"}
+        exec("class Fitted:\n  def predict(self, rows): return rows.a * len(self.train)", cell)  # noqa: S102
+        model, sample = cell["Fitted"](), pd.DataFrame({"a": [1.0]})
+        model.train = pd.DataFrame({"email": [f"p{number}@example.com" for number in range(501)]})
+        with self.assertRaisesRegex(starling.InvalidRequest, r"`Fitted` uses `train`.* 501 rows.*`tables="):
+            cluster.push("keeps", model, sample=sample)
+        cluster.push("keeps", model, sample=sample, tables=[model.train])
+        self.assertEqual(cluster.predict("keeps", sample).output.tolist(), [501])
+
     def test_a_push_names_the_data_that_goes_along_and_the_files_that_do_not(self):
         (rate := folder / "rate.txt").write_text("2")
         cell = {"__name__": "__main__", "splits": {"train": ROWS}, "age": ROWS, "rate": str(rate)}
