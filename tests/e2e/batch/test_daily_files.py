@@ -316,9 +316,9 @@ class Cases(unittest.TestCase):
     def test_unusual_column_names_on_one_day_hide_no_values(self):
         self.score(text_file("names.csv", "a,n\n1.5,1\n"), f"{lake}/names/day=0/")
         source = text_file("names.csv", "a,n,score\n1.5,1,7.5\n")
-        self.assertIn("both have 'score'", self.score(source, f"{lake}/names/day=1/"))
-        expected = {"a": 1.5, "n": 1, "score": 7.5, "predicted_score": 1.5}
-        self.assertEqual(pq.read_table(lake / "names/day=1").to_pylist(), [expected])
+        self.assertRegex(self.score(source, f"{lake}/names/day=1/", fails=True), "both have 'score'.*`keep`")
+        self.score(source, f"{lake}/names/day=1/", "--keep", "a,n")
+        self.assertEqual(pq.read_table(lake / "names/day=1").to_pylist(), [{"a": 1.5, "n": 1, "score": 1.5}])
         deltalake.write_deltalake(lake / "names-table", pq.read_table(lake / "names/day=0"))
         self.assertIn("both have 'score'", self.score(source, f"{lake}/names-table/", "--write", "append", fails=True))
         self.score(text_file("names.csv", "a,N\n2.5,3\n"), f"{lake}/names/day=2/")

@@ -46,10 +46,7 @@ impl OutputLayout {
         }
 
         let kept = kept.saturating_sub(types.left_out.len());
-        let displaced = displaced_output(types, rows, kept);
-        if let Some(name) = displaced
-            && !matches!(types.kind, Kind::Folder { .. })
-        {
+        if let Some(name) = displaced_output(types, rows, kept) {
             return Err(RowsError::file(&types.destination, messages::displaced(name)));
         }
         let column = |(index, field): (usize, &FieldRef)| {
@@ -60,9 +57,8 @@ impl OutputLayout {
             }
         };
         let mut columns = Vec::from_iter(rows.fields().iter().enumerate().map(column));
-        let mut warnings =
+        let warnings =
             types.differences(columns.iter().skip(kept).map(|(it, _)| (it.name(), it.data_type())), true);
-        warnings.extend(displaced.map(|name| Reason::from(messages::displaced(name))));
         if !types.optional.is_empty() {
             // Adds the missing columns as nulls, unless a name differs only in case from one that is present.
             // Readers that ignore case would confuse the two.
