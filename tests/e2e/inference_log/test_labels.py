@@ -76,6 +76,24 @@ def labelled(model, join="USING (decision, row)"):
     return query(f"SELECT p.inputs.x, l.value, l.label FROM {model} p JOIN labels l {join} ORDER BY 1, 3")
 
 
+def test_a_label_that_cannot_be_stored_is_not_acknowledged():
+    serve("unwritable", {})
+    feedback = json.dumps({"decision": predict("unwritable", 7), "value": 1}).encode()
+    # The query closes the journal's file, so the label needs a new one.
+    eventually("the row is logged", lambda: query("SELECT inputs.x FROM unwritable") == ["7"])
+    journal = node.data / "record/journal"
+    aside = journal.rename(folder / "journal")
+    journal.touch()
+    try:
+        # The second attempt is a duplicate.
+        assert [node.ask("POST", "/v1/feedback", feedback)[0] for _ in range(2)] == [503, 503]
+    finally:
+        journal.unlink()
+        aside.rename(journal)
+    eventually("the label is stored", lambda: node.ask("POST", "/v1/feedback", feedback)[0] == 200)
+    assert labelled("unwritable") == ["7,1.0,"]
+
+
 def stored_texts():
     """Everything in the node's tables and journals."""
     return "".join(

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use futures::Stream;
 use http::HeaderMap;
 use starling_monitoring::feedback::FeedbackError;
-use starling_monitoring::feedback::item::Receipt;
+use starling_monitoring::feedback::item::{Disposition, Receipt};
 use starling_monitoring::feedback::label::ParsedFeedback;
 use starling_monitoring::feedback::wire::receipt_to_wire;
 use starling_monitoring::inference_log::FeedbackEntries;
@@ -44,7 +44,8 @@ pub(super) struct FeedbackService {
 }
 
 /// Records feedback on the control runtime, and responds once its labels are on disk too. If the inference log
-/// fails, only requests with labels or clicks fail. Rewards are also stored elsewhere, so experiments continue.
+/// fails, so does a request with a click, or with an item that is only a label. Rewards that count are also stored
+/// elsewhere, so experiments continue.
 /// If the caller disconnects, this call ends, but feedback that was already accepted stays recorded.
 ///
 /// Returns a receipt (the outcome) for each item. An `Err` item could not be parsed, and already holds its receipt.
@@ -80,7 +81,7 @@ pub(super) async fn record(
         let answers = feedback.record(items, wait_counted, deadline).await?;
         match tokio::time::timeout(timeout, log.store(entries.finish(&answers))).await {
             Ok(Ok(())) => Ok(answers),
-            _ if !needs_inference_log => Ok(answers),
+            _ if !needs_inference_log && !answers.iter().any(is_only_label) => Ok(answers),
             Ok(Err(error)) => Err(FeedbackError::Unavailable(format!("{error}; send the feedback again"))),
             Err(_) => Err(FeedbackError::Unavailable(format!(
                 "the disk has not stored the labels within {timeout:?}; send the feedback again"
@@ -88,6 +89,10 @@ pub(super) async fn record(
         }
     })
     .await
+}
+
+fn is_only_label(receipt: &Receipt) -> bool {
+    matches!(receipt.verdict, Disposition::NotInExperiment | Disposition::Duplicate | Disposition::Late)
 }
 
 async fn on_control<T: Send + 'static>(
