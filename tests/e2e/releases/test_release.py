@@ -438,7 +438,8 @@ class QualityGate(ReleaseTest):
         self.rows = pandas.DataFrame(random.normal(size=(200_000, 3)), columns=["a", "b", "c"])
         self.churned = (self.rows.a + self.rows.b + random.logistic(size=len(self.rows)) > 0).astype(int)
         self.rows = self.rows.mask(random.random(self.rows.shape) < 0.05)
-        self.churned.rename("churned").rename_axis("customer").to_csv(self.folder / "outcomes.csv")
+        # Each measurement reads the whole table, and the advice on `minLabels` gives up after 30 seconds.
+        self.churned[:20_000].rename("churned").rename_axis("customer").to_csv(self.folder / "outcomes.csv")
         self.sent = 0
 
     def train(self, name, *known):
