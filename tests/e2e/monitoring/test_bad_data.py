@@ -231,6 +231,21 @@ class Values(BadDataTest):
         self.assertEqual(subject, "caller plans local/respelled")
         self.assertRegex(why, r"^`plan` differs from a trained category in case or spaces in \S+ of requests$")
 
+    def test_two_swapped_inputs_of_similar_size_are_named(self) -> None:
+        random.seed(1)
+        node = self.start(speedup=60)
+        node.serve("parcels", "v1", sum_of("width", "height"))
+
+        def send_rows(count: int, small: str = "width", large: str = "height") -> None:
+            for _ in range(count):
+                row = {small: random.gauss(30, 3), large: random.gauss(50, 5)}
+                self.assertEqual(send(node, "parcels", row), {200})
+
+        self.learn(send_rows)
+        found = eventually("the caller is named", lambda: send_rows(25, "height", "width") or findings(node))
+        swapped = re.findall(r"`(\w+)` looks swapped with another input", found["caller parcels local/app"])
+        self.assertCountEqual(swapped, ["width", "height"])
+
     def test_each_mark_is_found_over_each_protocol_and_through_a_release(self):
         random.seed(1)
         kafka = Kafka()

@@ -74,6 +74,7 @@ fn describe(problem: &Problem) -> String {
         Kind::DeadLetters => return format!("{counts} messages were dead letters{last}"),
         Kind::NonFinite => return format!("{name} returned NaN or infinity for {counts} requests"),
         Kind::Stuck => return format!("`{name}` is stuck on one value"),
+        Kind::Swapped => return format!("`{name}` looks swapped with another input"),
         Kind::NullValues => "is null",
         Kind::High => "is far above its usual range",
         Kind::Low => "is far below its usual range",

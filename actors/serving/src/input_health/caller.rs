@@ -158,5 +158,6 @@ fn kind_of(mark: Mark) -> Kind {
         Mark::New => Kind::NewCategories,
         Mark::Stuck => Kind::Stuck,
         Mark::Respelled => Kind::Respelled,
+        Mark::Swapped => Kind::Swapped,
     }
 }

@@ -15,6 +15,17 @@ const ORDERED_BELOW: f32 = 0.05;
 const REPEATS_MAX: f32 = 0.4;
 /// A number that repeats this often may be shared by many requests, as the weather of a few airports is.
 const SHARED_REPEATS_MIN: f32 = 0.25;
+/// The marks that have a usual share. They come first in [`Mark`].
+const LEARNED_MARKS: [Mark; 5] = [Mark::Null, Mark::High, Mark::Low, Mark::New, Mark::Stuck];
+/// A window has left the baseline if it has this many magnitudes, and diverges this much and this many times as much
+/// as usual.
+const MOVED_MAGNITUDES_MIN: u8 = 10;
+const MOVED_DIVERGENCE_MIN: f32 = 0.25;
+const MOVED_FACTOR: f32 = 4.0;
+/// An input whose windows usually diverge this much wanders, as the weather does, and meets others by chance.
+const WANDERING_DIVERGENCE_MIN: f32 = 0.5;
+/// Keeps the divergence of constants finite.
+const VARIANCE_MIN: f32 = 1e-9;
 const LN_3: f32 = 1.098_612_3;
 const LN_50: f32 = 3.912_023;
 
@@ -86,8 +97,10 @@ pub(super) struct Baseline {
     /// The most rows of each [`Sign`] that a window has had, in percent and rounded up.
     sign_percent_max: [u8; 3],
     logarithm: Moments,
+    /// The mean divergence of a window, which counts as 1 at most.
+    usual_divergence: f32,
     /// Each mark's share of a window.
-    shares: [Moments; MARKS.len()],
+    shares: [Moments; LEARNED_MARKS.len()],
     rises: f32,
     falls: f32,
     /// The share of rows that begin a run of nulls.
@@ -98,7 +111,7 @@ impl Baseline {
     pub fn learn(&mut self, window: &Window, length_s: u32) {
         let weight_of = |number: u16| f32::max(1.0 / f32::from(number), length_s as f32 / MEMORY_S).min(1.0);
         self.windows = self.windows.saturating_add(1);
-        for mark in MARKS {
+        for mark in LEARNED_MARKS {
             // The first window had no baseline that its values could differ from.
             let number = self.windows - u16::from(matches!(mark, Mark::High | Mark::Low | Mark::New));
             if number > 0 {
@@ -116,9 +129,30 @@ impl Baseline {
             *percent_max = u8::max(*percent_max, percent as u8);
         }
         if window.magnitudes > 0 {
+            if self.windows_with_magnitudes > 0 {
+                let distance = self.divergence(window).min(1.0) - self.usual_divergence;
+                self.usual_divergence += weight_of(self.windows_with_magnitudes) * distance;
+            }
             self.windows_with_magnitudes = self.windows_with_magnitudes.saturating_add(1);
             self.logarithm.mix(window.logarithm, weight_of(self.windows_with_magnitudes));
         }
+    }
+
+    /// The Kullback-Leibler divergence of the window's logarithms from the usual ones, if both were normal.
+    pub fn divergence(&self, window: &Window) -> f32 {
+        let variance = self.logarithm.variance + VARIANCE_MIN;
+        let ratio = (window.logarithm.variance + VARIANCE_MIN) / variance;
+        let distance = window.logarithm.mean - self.logarithm.mean;
+        (ratio - libm::logf(ratio) - 1.0 + distance * distance / variance) / 2.0
+    }
+
+    /// Whether the input is usually steady, and has other magnitudes in this window.
+    pub fn is_left_by(&self, window: &Window) -> bool {
+        self.windows_with_magnitudes >= LEARNING_WINDOWS
+            && window.magnitudes >= MOVED_MAGNITUDES_MIN
+            && !self.is_ordered()
+            && self.usual_divergence < WANDERING_DIVERGENCE_MIN
+            && self.divergence(window) > MOVED_DIVERGENCE_MIN.max(MOVED_FACTOR * self.usual_divergence)
     }
 
     /// Constants, ids and times hardly ever rise, or hardly ever fall.
@@ -180,6 +214,9 @@ impl Baseline {
     /// The number of the window's rows with this mark beyond its limit. A usual run of nulls counts as one row.
     pub fn excess(&self, window: &Window, mark: Mark) -> f32 {
         let marked = window.count(mark);
+        if mark == Mark::Swapped {
+            return f32::from(marked);
+        }
         if mark == Mark::Respelled {
             return (f32::from(marked) - SHARE_LIMIT_MIN * f32::from(window.rows)).max(0.0);
         }

@@ -14,6 +14,8 @@ const ROUTINES_MAX: usize = 4;
 const SPELLS_MIN: usize = 2;
 /// A routine may start this much earlier or later, and last this much longer.
 const ROUTINE_MARGIN_S: u32 = 30 * MINUTE_S;
+const SWAP_DIVERGENCE_MAX: f32 = 1.0;
+const SWAP_FIT_FACTOR: f32 = 4.0;
 
 /// A set of 1,024 bits.
 type Hashes = [u64; 16];
@@ -160,6 +162,20 @@ impl InputWatch {
     pub(super) fn is_constant(&self) -> bool {
         let window = &self.window;
         window.count(Mark::Stuck) + 1 >= window.rows || window.count(Mark::Null) == window.rows
+    }
+
+    pub(super) fn has_moved(&self) -> bool {
+        self.baseline.is_left_by(&self.window)
+    }
+
+    /// Whether the window fits the baseline of `other` well, and far better than its own.
+    pub(super) fn looks_like(&self, other: &Self) -> bool {
+        let limit = SWAP_DIVERGENCE_MAX.min(self.baseline.divergence(&self.window) / SWAP_FIT_FACTOR);
+        other.baseline.divergence(&self.window) < limit
+    }
+
+    pub(super) fn mark_as_swapped(&mut self) {
+        self.window.marked[Mark::Swapped as usize] = self.window.rows;
     }
 
     pub(super) fn skip_window(&mut self) {

@@ -15,6 +15,8 @@ pub const LEARNED_AFTER_S: u32 = DAY_S;
 const WINDOW_ROWS_MIN: u32 = 20;
 const WINDOW_ROWS_MAX: u32 = 200;
 const WINDOW_MAX_S: u32 = 15 * MINUTE_S;
+/// If more inputs move at once, some of them match by chance. It also bounds the pairs that are compared.
+const MOVED_INPUTS_MAX: usize = 16;
 
 /// The value of one input in one row.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -42,9 +44,12 @@ pub enum Mark {
     Stuck,
     /// It needs no baseline, and never becomes usual.
     Respelled,
+    /// The input and another one each look like the other's baseline. It marks all rows of a window or none.
+    Swapped,
 }
 
-const MARKS: [Mark; 6] = [Mark::Null, Mark::High, Mark::Low, Mark::New, Mark::Stuck, Mark::Respelled];
+const MARKS: [Mark; 7] =
+    [Mark::Null, Mark::High, Mark::Low, Mark::New, Mark::Stuck, Mark::Respelled, Mark::Swapped];
 
 /// An input that has had a mark far more often than usual.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,6 +98,7 @@ impl CallerWatch {
     pub fn advance(&mut self, now_s: u32) -> bool {
         let length_s = now_s.saturating_sub(self.window_start_s);
         if self.rows >= WINDOW_ROWS_MIN && length_s >= MINUTE_S {
+            self.mark_swaps();
             let is_repeated = self.repeats_a_request();
             for input in &mut self.inputs {
                 if is_repeated && input.is_constant() {
@@ -109,6 +115,21 @@ impl CallerWatch {
         self.window_start_s = now_s;
         self.rows = 0;
         true
+    }
+
+    fn mark_swaps(&mut self) {
+        let mut moved = Vec::from_iter(self.inputs.iter_mut().filter(|input| input.has_moved()));
+        if moved.len() > MOVED_INPUTS_MAX {
+            return;
+        }
+        while let Some(input) = moved.pop() {
+            for other in &mut moved {
+                if input.looks_like(other) && other.looks_like(input) {
+                    input.mark_as_swapped();
+                    other.mark_as_swapped();
+                }
+            }
+        }
     }
 
     /// Whether the window is one request, sent again and again. Defaults get inputs stuck too, but they leave others

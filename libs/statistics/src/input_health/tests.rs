@@ -329,6 +329,32 @@ fn a_repeated_request_is_no_finding_but_inputs_that_fall_to_defaults_are() {
 }
 
 #[test]
+fn two_swapped_inputs_of_similar_size_are_found_until_their_repair() {
+    let width: Source = |rng, _| Value::Number(lognormal(rng, 0.2));
+    let height: Source = |rng, _| Value::Number(1.7 * lognormal(rng, 0.2));
+    for per_minute in [20, 100] {
+        let mut simulation = Simulation::new(3, per_minute, 1);
+        assert_eq!(simulation.run(0..HOUR_S, &[width, amount, height]), []);
+        let found = simulation.run(HOUR_S..HOUR_S + 5 * MINUTE_S, &[height, amount, width]);
+        assert_eq!(found, [(0, Mark::Swapped, HOUR_S), (2, Mark::Swapped, HOUR_S)]);
+        simulation.run(HOUR_S + 5 * MINUTE_S..2 * HOUR_S, &[width, amount, height]);
+        assert_eq!(simulation.finding(), None);
+
+        // Only one of them moves.
+        assert_eq!(simulation.run(2 * HOUR_S..3 * HOUR_S, &[height, amount, height]), []);
+    }
+}
+
+#[test]
+fn inputs_that_trade_places_during_the_day_are_not_swapped() {
+    let bikes: Source = |rng, at| Value::Number(12.0 + 16.0 * daylight(at) + normal(rng));
+    let free_docks: Source = |rng, at| Value::Number(28.0 - 16.0 * daylight(at) + normal(rng));
+    for per_minute in [20, 100] {
+        assert_eq!(Simulation::new(2, per_minute, 1).run(0..DAY_S, &[bikes, free_docks]), []);
+    }
+}
+
+#[test]
 fn a_hundred_thousand_inputs_fit_into_64_mib() {
     assert!(100_000 * (size_of::<InputWatch>() + size_of::<input::Categories>()) <= 64 << 20);
 }
