@@ -69,6 +69,7 @@ class Failures(BadDataTest):
         node.apply("Alert", "bad", {"when": {"signal": "badData"}})
         eventually("the alert fires", lambda: "firing" in node.run("get", "alerts"))
         self.assertEqual(node.attempt("status", "--exit-code").returncode, 1)
+        self.assertIn("alert bad", node.run("status", "--wait", "--timeout", "10s"))
 
         def views(token):
             commands = [

@@ -96,8 +96,12 @@ async fn wait_until_healthy(server: &str, args: &StatusArgs) -> Result<(), CliEr
 }
 
 fn is_healthy(overview: &OverviewResponse) -> bool {
-    overview.nodes_alive == overview.nodes
-        && overview.findings.iter().all(|finding| NOT_AWAITED.contains(&finding.signal.as_str()))
+    overview.nodes_alive == overview.nodes && !overview.findings.iter().any(is_awaited)
+}
+
+/// An alert about a caller is one on `badData`, the only signal that has such subjects.
+fn is_awaited(finding: &Finding) -> bool {
+    !NOT_AWAITED.contains(&finding.signal.as_str()) && finding.kind != "caller"
 }
 
 async fn fetch_status(server: &str) -> Result<OverviewResponse, CliError> {
