@@ -53,7 +53,7 @@ const FULL_QUEUE_PAUSE: (&str, &str) = ("fetch.queue.backoff.ms", "10");
 const RETRY_PAUSE: (&str, &str) = ("retry.backoff.ms", "2");
 /// The default of Kafka's client. A member learns of a rebalance with its next heartbeat.
 const HEARTBEAT_EVERY: (&str, u32) = ("heartbeat.interval.ms", 3_000);
-/// Longest wait for the settings of a topic, which are only needed to warn about its retention.
+/// Longest wait for the settings of a topic, which are only needed for its retention.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for each poll that checks whether the brokers have refused a request. The client reports that only when it
 /// is polled, and repeats the request until then.
@@ -363,8 +363,7 @@ impl<'a> Setup<'a> {
         }
     }
 
-    /// The output topic's retention in milliseconds. It counts from the input message's timestamp, which the
-    /// prediction inherits. `None` if the topic does not delete by that timestamp, or its settings cannot be read.
+    /// A topic's retention, as in [`retention::kept_ms`]. `None` if its settings cannot be read.
     pub(super) fn kept_ms(&self, brokers: &str, topic: &str) -> Option<i64> {
         if self.tokens.are_configured() {
             // The client that reads settings cannot be given a token.

@@ -26,6 +26,7 @@ use super::gather::{GatheredBatch, is_full};
 use super::offsets::{group_has_no_offsets, has_any_offset, offset_list, positions};
 use super::panics::score_catching_panics;
 use super::records::{is_message_rejected, output_record, send};
+use super::retention::Retention;
 use super::status::{Progress, StatusThread};
 use super::watchdog::ClientWatchdog;
 use super::{BeforeCommit, MessageScorer, OutgoingMessage, Stream, StreamStatus, registry, topic};
@@ -55,6 +56,7 @@ pub(super) struct Exchange<'a> {
     /// The names of the input topic and the output topic.
     from: &'a str,
     to: &'a str,
+    output_brokers: &'a str,
     watchdog: &'a ClientWatchdog,
     reader: Arc<KafkaConsumer>,
     writer: KafkaProducer,
@@ -63,8 +65,8 @@ pub(super) struct Exchange<'a> {
     /// The current batch size, in messages.
     batch_size: usize,
     tried: &'a mut SendAttempts,
-    /// The age of the oldest message since the status was last requested.
-    oldest_ms: i64,
+    output_retention: Retention,
+    dead_letter_retention: Retention,
     /// Topics that the brokers were found to have since the last failed write, with their numbers of partitions.
     existing_topics: HashMap<&'a str, usize>,
     /// The batch that is scored, and will be written while the next one is scored.
@@ -136,13 +138,15 @@ impl<'a> Exchange<'a> {
             group,
             from,
             to,
+            output_brokers,
             watchdog,
             reader,
             writer,
             commit_thread,
             batch_size: INITIAL_MESSAGES,
             tried,
-            oldest_ms: 0,
+            output_retention: Retention::default(),
+            dead_letter_retention: Retention::default(),
             existing_topics: HashMap::new(),
             pending: Mutex::default(),
             prefetched: Vec::new(),
@@ -213,15 +217,21 @@ impl<'a> Exchange<'a> {
         let has_backlog = is_full(&messages, self.batch_size);
         let partitions = self.existing_topics.get(self.to).copied().unwrap_or_default();
         self.batch_size = next_size(self.batch_size, messages.len(), took, partitions);
-        self.oldest_ms = self.oldest_ms.max(age_ms(&messages));
+
+        let oldest_ms = age_ms(&messages);
+        let (setup, watchdog, brokers) = (self.setup, self.watchdog, self.output_brokers);
+        let query_retention = |topic: &str| watchdog.watch(|| setup.kept_ms(brokers, topic));
         let dead = scored.dead;
         if dead < messages.len() {
-            self.require_topic(self.to).map_err(|reason| self.rewind_reader(&messages, reason))?;
+            let topic = self.to;
+            self.require_topic(topic).map_err(|reason| self.rewind_reader(&messages, reason))?;
+            self.output_retention.refresh(oldest_ms, || query_retention(topic));
         }
 
         if dead > 0 {
             let topic = self.stream.dead_letters.as_str();
             self.require_topic(topic).map_err(|reason| self.rewind_reader(&messages, reason))?;
+            self.dead_letter_retention.refresh(oldest_ms, || query_retention(topic));
         }
 
         // With a backlog and nothing to retry, the commit is left to the next call, where it overlaps with scoring.
@@ -404,6 +414,10 @@ impl<'a> Exchange<'a> {
         messages: &[OwnedMessage],
         scoring_results: Vec<Option<OutgoingMessage>>,
     ) -> Result<(), KafkaError> {
+        let now_ms = Timestamp::now().to_millis().unwrap_or_default();
+        let output_min = self.output_retention.timestamp_min(now_ms);
+        let dead_letter_min = self.dead_letter_retention.timestamp_min(now_ms);
+
         for (index, (message, outgoing)) in messages.iter().zip(scoring_results).enumerate() {
             let tried = self.sent(message);
             if tried == Some(SendResult::Delivered) {
@@ -419,9 +433,9 @@ impl<'a> Exchange<'a> {
             let output_record = output_record(message, outgoing, self.to, &self.stream.dead_letters);
             let message =
                 if has_schema { registry::without_id_in_headers(message) } else { Cow::Borrowed(message) };
-            if let Err(error) =
-                send(&self.writer, &message, index, &output_record, tried == Some(SendResult::RejectedAlone))
-            {
+            let is_bare = tried == Some(SendResult::RejectedAlone);
+            let timestamp_min = if output_record.topic == self.to { output_min } else { dead_letter_min };
+            if let Err(error) = send(&self.writer, &message, index, &output_record, is_bare, timestamp_min) {
                 self.writer.context().add(index, Err(error.clone()));
                 return Err(error);
             }
@@ -572,11 +586,8 @@ impl<'a> Exchange<'a> {
         let reason =
             if context.rebalances.has_offer() || context.commits.are_overdue() { "" } else { reason };
         let group = self.group.to_owned();
-        let oldest_ms = self.oldest_ms;
         let reason = reason.to_owned();
-        if thread.submit(Progress { group, positions, pending, oldest_ms, reason }) {
-            self.oldest_ms = 0;
-        }
+        thread.submit(Progress { group, positions, pending, reason });
     }
 }
 

@@ -199,7 +199,8 @@ pub fn run(
     on_hang: fn() -> !,
 ) -> Result<(), RowsError> {
     let (brokers, from) = topic(&stream.from)?;
-    if stream.is_exactly_once && topic(&stream.to)?.0 != brokers {
+    let (output_brokers, output_topic) = topic(&stream.to)?;
+    if stream.is_exactly_once && output_brokers != brokers {
         let reason = "exactly-once delivery requires both topics to have the same brokers";
         return Err(RowsError::file(&stream.to, reason));
     }
@@ -211,7 +212,6 @@ pub fn run(
     let scorer: &mut dyn MessageScorer = match registry {
         Some((settings, parts)) => {
             // Wraps the scorer, to decode messages and encode predictions with the registry's schemas.
-            let (_, output_topic) = topic(&stream.to)?;
             translator = Translator::connect(scorer, settings, from, output_topic, parts)?;
             &mut translator
         }
@@ -219,9 +219,8 @@ pub fn run(
     };
 
     let watchdog = ClientWatchdog::start(on_hang, setup.token_timeout());
-    let (output_brokers, to) = topic(&stream.to)?;
     std::thread::scope(|scope| {
-        let status_thread = StatusThread::start(scope, &setup, brokers, from, output_brokers, to);
+        let status_thread = StatusThread::start(scope, &setup, brokers, from);
         exchange_for_ever(stream, &setup, &watchdog, &status_thread, scorer, report_status)
     })
 }
@@ -238,7 +237,6 @@ fn exchange_for_ever(
     let mut tried = SendAttempts::new();
     let mut backoff = Backoff::new(TRY_AGAIN_MIN, TRY_AGAIN_MAX);
     let mut last_reported = Instant::now();
-    let mut retention_warning = None;
     report_status(&status);
 
     loop {
@@ -275,14 +273,13 @@ fn exchange_for_ever(
                 if measured.solved.is_some_and(|reason| reason == status.reason) {
                     status.reason.clear();
                 }
-                retention_warning = measured.warning;
             }
 
             exchange.request_status(status_thread, &status.reason);
             last_reported = Instant::now();
             status.started_in = setup.started_in();
             let mut warnings = setup.resets.warnings();
-            warnings.extend([retention_warning.clone(), scorer.warning()].into_iter().flatten());
+            warnings.extend(scorer.warning());
 
             if status.reason.is_empty() && !warnings.is_empty() {
                 report_status(&StreamStatus {

@@ -12,7 +12,7 @@ use super::clients::{BROKER_TIMEOUT, KafkaProducer};
 /// The record that is written for a message.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct OutputRecord<'a> {
-    topic: &'a str,
+    pub(super) topic: &'a str,
     /// `None` deletes the earlier value of the key.
     value: Option<Vec<u8>>,
     /// Headers that are added to those of the message.
@@ -76,18 +76,25 @@ pub(super) fn is_message_rejected(code: RDKafkaErrorCode) -> bool {
 
 /// Sends a record with the key, headers and time of its input message. `index` identifies its delivery report.
 /// `is_bare` avoids what a broker may refuse: it omits the input's headers and time, and supplies a missing key.
+/// A time before `timestamp_min` is raised to it, and kept in a header.
 pub(super) fn send(
     writer: &KafkaProducer,
     message: &OwnedMessage,
     index: usize,
     output_record: &OutputRecord<'_>,
     is_bare: bool,
+    timestamp_min: i64,
 ) -> Result<(), KafkaError> {
     // The headers are copied as a whole: reading a header whose name is not UTF-8 panics.
     let copied = if is_bare { None } else { message.headers().cloned() };
     let mut headers = copied.unwrap_or_default();
     for (key, value) in &output_record.headers {
         headers = headers.insert(Header { key, value: Some(value) });
+    }
+
+    let timestamp = if is_bare { None } else { message.timestamp().to_millis() };
+    if let Some(original) = timestamp.filter(|millis| *millis < timestamp_min) {
+        headers = headers.insert(Header { key: "starling-timestamp", value: Some(&original.to_string()) });
     }
 
     let mut record = BaseRecord::with_opaque_to(output_record.topic, index).headers(headers);
@@ -99,10 +106,8 @@ pub(super) fn send(
         record = record.key(key);
     }
 
-    if let Some(millis) = message.timestamp().to_millis()
-        && !is_bare
-    {
-        record = record.timestamp(millis);
+    if let Some(millis) = timestamp {
+        record = record.timestamp(millis.max(timestamp_min));
     }
 
     let started = Instant::now();

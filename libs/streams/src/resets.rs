@@ -1,12 +1,12 @@
 //! Warns if a stream could not continue at its offsets, because they are gone or out of range.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::retention::WARN_FOR;
-
+/// Time that a warning stays active after its last cause.
+const WARN_FOR: Duration = Duration::from_hours(1);
 /// Maximum number of partitions that a warning lists.
 const LISTED_MAX: usize = 8;
 

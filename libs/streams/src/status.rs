@@ -1,5 +1,5 @@
-//! Measures a Kafka stream's consumer lag, and checks the retention of its output topic. The scoring loop submits a
-//! `Progress`, and later takes a `Measured`. A separate thread queries the brokers, so that scoring never waits.
+//! Measures a Kafka stream's consumer lag. The scoring loop submits a `Progress`, and later takes a `Measured`.
+//! A separate thread queries the brokers, so that scoring never waits.
 
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::Scope;
@@ -10,7 +10,6 @@ use rdkafka::error::KafkaError;
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::clients::{KafkaConsumer, Setup, is_pattern, partitions};
-use super::retention::Retention;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -20,8 +19,6 @@ pub(super) struct Progress {
     pub positions: TopicPartitionList,
     /// Number of messages before these positions whose predictions are not committed yet.
     pub pending: u64,
-    /// The age of the oldest message since the last report.
-    pub oldest_ms: i64,
     /// The problem that holds the stream up; empty if there is none.
     pub reason: String,
 }
@@ -33,8 +30,6 @@ pub(super) struct Measured {
     pub partitions: Vec<i32>,
     /// Repeats [`Progress::reason`] if the lag is 0, which shows that the problem is resolved.
     pub solved: Option<String>,
-    /// Set if the output topic deletes predictions early.
-    pub warning: Option<String>,
 }
 
 pub(super) struct StatusThread {
@@ -49,19 +44,13 @@ impl StatusThread {
         setup: &'s Setup<'_>,
         input_brokers: &'s str,
         input_topic: &'s str,
-        output_brokers: &'s str,
-        output_topic: &'s str,
     ) -> Self {
         let (progress, requests) = sync_channel::<Progress>(1);
         let (results, measured) = sync_channel(2);
         scope.spawn(move || {
-            let mut retention = Retention::default();
             // The name of a consumer group, and a client that reads its offsets without joining it.
             let mut observer = None;
-            for Progress { group, positions, pending, oldest_ms, reason } in requests {
-                retention.check_message_age(output_topic, oldest_ms, || {
-                    setup.kept_ms(output_brokers, output_topic)
-                });
+            for Progress { group, positions, pending, reason } in requests {
                 if observer.as_ref().is_none_or(|(observed_group, _)| *observed_group != group) {
                     observer = setup.observer(input_brokers, &group).ok().map(|observer| (group, observer));
                 }
@@ -79,7 +68,7 @@ impl StatusThread {
                     Vec::from_iter(positions.elements().iter().map(|entry| entry.partition()));
                 partitions.sort_unstable();
                 let solved = (lag == Some(0)).then_some(reason);
-                if results.send(Measured { lag, partitions, solved, warning: retention.warning() }).is_err() {
+                if results.send(Measured { lag, partitions, solved }).is_err() {
                     return;
                 }
             }
@@ -88,9 +77,9 @@ impl StatusThread {
         Self { progress, measured }
     }
 
-    /// Returns false if the thread is still busy with earlier requests.
-    pub(super) fn submit(&self, progress: Progress) -> bool {
-        self.progress.try_send(progress).is_ok()
+    /// Does nothing if the thread is still busy with earlier requests.
+    pub(super) fn submit(&self, progress: Progress) {
+        let _ = self.progress.try_send(progress);
     }
 
     /// The newest result since the last call.

@@ -315,14 +315,23 @@ class Streams(unittest.TestCase):
         for output in (read[3], dead):
             self.assertEqual([name for name, value in output.headers() if value == b"old"], ["starling-team"])
 
-    def test_answers_that_the_topic_deletes_at_once_are_warned_of(self):
-        topic, answers = kafka.topic("old", retention_ms=-1), kafka.topic("old-scores", retention_ms=7 * DAY_MS)
+    def test_outputs_of_old_messages_outlast_the_retention_of_their_topics(self):
+        topic, answers = kafka.topic("old", retention_ms=-1), kafka.topic("old-scores", retention_ms=10 * DAY_MS)
+        kafka.topic("old-scores.dead-letters", retention_ms=20 * DAY_MS)
+        now = int(time.time() * 1000)
+        old, recent = now - 30 * DAY_MS, now - 8 * DAY_MS
         producer = Producer({"bootstrap.servers": kafka.address})
-        producer.produce("old", image(0), "a", timestamp=int(time.time() * 1000) - 30 * DAY_MS)
+        for value, timestamp in (image(0), old), ("no JSON", old), (image(1), recent):
+            producer.produce("old", value, "a", timestamp=timestamp)
         self.assertEqual(producer.flush(HANG_SECONDS), 0)
         start("old", topic, answers)
-        warned = "up to 30 days ago, and the topic old-scores keeps 7 days"
-        eventually("it is said", lambda: warned in first.run("describe", "job", "old"))
+        moved, unchanged = kafka.read("old-scores", 2)
+        (dead,) = kafka.read("old-scores.dead-letters", 1)
+        for output, age_days in (moved, 9), (dead, 18):
+            self.assertAlmostEqual((now - output.timestamp()[1]) / DAY_MS, age_days, delta=0.01)
+            self.assertEqual(dict(output.headers())["starling-timestamp"], str(old).encode())
+        self.assertEqual(unchanged.timestamp()[1], recent)
+        self.assertNotIn("starling-timestamp", dict(unchanged.headers()))
 
     def test_messages_that_were_deleted_unread_are_reported(self):
         topic, answers = kafka.topic("expired"), kafka.topic("expired-scores")
