@@ -111,6 +111,24 @@ class Features(unittest.TestCase):
         self.assertEqual([answer["y"] for answer in answers], [[9007199254740993, -1], [1, 2000]])
         self.assertIn("line 4", remarks)
 
+    def test_no_number_in_a_json_list_or_object_is_rounded(self):
+        def lines(*values):
+            return "".join(json.dumps({"fee": 1, "user": value}) + "\n" for value in values)
+
+        large = 2**53 + 1
+        answers, _ = rows("fee", lines([0.5], [large]), name="in.ndjson")
+        self.assertEqual([answer["user"] for answer in answers], [["0.5"], [str(large)]])
+        # JavaScript writes this float without an exponent.
+        answers, _ = rows("fee", lines([0.5], [123456789012345680000]), name="in.ndjson")
+        self.assertEqual(answers[1]["user"], [1.2345678901234568e20])
+
+        for sampled, late in [(1, large), (large, 1.5)]:
+            table = lines(*[{"ids": [sampled], "note": "x" * 2000}] * 3000, {"ids": [late]})
+            _, remarks = run("fee", table, name="in.ndjson", code=1)
+            self.assertIn(f"{late} in 'user' would be rounded; --text", " ".join(remarks.split()))
+            answers, _ = rows("fee", table, "--text", "user", name="in.ndjson")
+            self.assertEqual(answers[-1]["user"]["ids"], [str(late)])
+
     def test_a_short_row_is_not_scored_with_shifted_or_truncated_values(self):
         for short in ("71.5,1\n", "8,71"):
             _, remarks = run("fee", f"id,fee,paid\n7,52.5,0\n{short}", code=1)

@@ -19,7 +19,7 @@ use crate::RowsError;
 use crate::column::ColumnTraits;
 use crate::quarantine::Cause;
 use crate::source::json::absent_keys::{self, AbsentCells};
-use crate::source::json::key_order;
+use crate::source::json::{exact_numbers, key_order};
 use crate::source::text::columns::TextColumn;
 use crate::source::text::opened::ByteSource;
 use crate::source::text::table::{RawRows, Reject, RowReader};
@@ -137,9 +137,11 @@ fn widened(data_type: &DataType, values: &[&Value]) -> DataType {
     let is_long = |value: &&Value| value.as_f64().is_some_and(|number| number.abs() >= 2_f64.powi(53));
     let is_float =
         |value: &&Value| value.as_f64().is_some_and(|number| value.is_f64() && number.abs() < 2_f64.powi(63));
+    let is_rounded = |value: &&Value| is_long(value) && exact_numbers::is_rounded(&value.to_string());
     match data_type {
         DataType::Int64 if values.iter().any(is_long) => DataType::Int64,
         DataType::Float64 if values.iter().any(is_long) && !values.iter().any(is_float) => DataType::Utf8,
+        DataType::Float64 if values.iter().any(is_rounded) => DataType::Utf8,
         DataType::Int64 => DataType::Float64,
         DataType::List(element) => DataType::List(field(
             element,
@@ -236,18 +238,38 @@ impl<'a> NdjsonReader<'a> {
         Ok(count > 0)
     }
 
+    /// Fails if a number in a list or an object would be rounded or truncated, which Arrow does silently.
     fn decode(&self, lines: &[u8], count: usize) -> Result<RecordBatch, ArrowError> {
-        let mut decoder = ReaderBuilder::new(Arc::clone(&self.schema))
-            .with_batch_size(count + 1)
-            .with_coerce_primitive(true)
-            .build_decoder()?;
-        decoder.decode(lines)?;
-        let batch = decoder.flush()?.unwrap_or_else(|| RecordBatch::new_empty(Arc::clone(&self.schema)));
-        if batch.num_rows() == count {
-            Ok(batch)
-        } else {
-            Err(ArrowError::JsonError("the line does not have exactly one JSON object".to_owned()))
+        let batch = decode_as(&self.schema, lines, count)?;
+        for (field, column) in self.schema.fields().iter().zip(batch.columns()) {
+            if !exact_numbers::may_be_changed(column) {
+                continue;
+            }
+            let as_text = Field::new(field.name(), exact_numbers::as_text(field.data_type()), true);
+            let written = decode_as(&Arc::new(Schema::new(vec![as_text])), lines, count)?;
+            if let Some(number) = exact_numbers::first_changed(column, written.column(0)) {
+                return Err(ArrowError::JsonError(format!(
+                    "{} in '{}' would be rounded; --text keeps such a column as it is",
+                    shortened(number),
+                    field.name()
+                )));
+            }
         }
+        Ok(batch)
+    }
+}
+
+fn decode_as(schema: &SchemaRef, lines: &[u8], count: usize) -> Result<RecordBatch, ArrowError> {
+    let mut decoder = ReaderBuilder::new(Arc::clone(schema))
+        .with_batch_size(count + 1)
+        .with_coerce_primitive(true)
+        .build_decoder()?;
+    decoder.decode(lines)?;
+    let batch = decoder.flush()?.unwrap_or_else(|| RecordBatch::new_empty(Arc::clone(schema)));
+    if batch.num_rows() == count {
+        Ok(batch)
+    } else {
+        Err(ArrowError::JsonError("the line does not have exactly one JSON object".to_owned()))
     }
 }
 

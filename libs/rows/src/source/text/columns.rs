@@ -9,6 +9,7 @@ use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef}
 use crate::column::ColumnTraits;
 use crate::number_format::DecimalMark;
 use crate::source::csv::agreed_mark;
+use crate::source::json::exact_numbers;
 use crate::typing::ColumnType;
 
 /// Key in the schema's metadata for the decimal mark. It is set if the files' numbers prove exactly one mark.
@@ -164,6 +165,7 @@ impl TextColumns {
     pub(in crate::source) fn into_schema(mut self, texts: &[String]) -> SchemaRef {
         for column in self.columns.iter_mut().filter(|column| texts.contains(&column.name.to_lowercase())) {
             column.kind = ColumnType::Text;
+            column.nested = column.nested.as_ref().map(exact_numbers::as_text);
             column.traits.odd_value = None;
             column.traits.unclear_value = None;
             column.traits.has_long_numbers = false;
