@@ -356,8 +356,11 @@ class Kinds(Case):
         body = "return model.decision_function(rows) + rows.visits * rows.visits"
         folder, predict = self.with_function(body, model=classifier())
         self.push("live", folder)
-        self.node.apply("Capture", "live", {})
         check = ["ci", folder, "--engine", "native"]
+        code, printed = self.command(*check, "--against", "live", "--trust-code")
+        self.assertEqual(code, 1, printed)
+        self.assertIn("because there are none", " ".join(printed.split()))
+        self.node.apply("Capture", "live", {})
 
         def is_logged():
             self.assert_serves("live", predict, ROWS[:9], table)

@@ -10,11 +10,22 @@ use starling_rows::model::{Element, RowModel, Tensor};
 use starling_worker::scoring::local_scorer::{LocalScorer, ModelFile};
 use tempfile::NamedTempFile;
 
+use super::CiArgs;
 use super::report::Check;
 use crate::CliError;
 use crate::packing::artifact::LocalArtifact;
 
 const ENGINES: &str = "engines";
+
+/// Without rows, the check fails only if the user has asked for it.
+pub(super) fn without_rows(args: &CiArgs, has_live: bool) -> Check {
+    let problem = "the compiled code was not compared with Python on real rows";
+    if args.requests.is_some() || (has_live && args.options.requires_native_engine()) {
+        Check::failed(ENGINES, format!("{problem}, because there are none; give some with --requests"))
+    } else {
+        Check::informational(ENGINES, format!("{problem}; give --against or --requests"))
+    }
+}
 
 /// Runs the rows on both engines, and reports how many differ.
 /// `in_python` is the model with `engine: python`. Each row runs alone, so that refusals are compared too.
@@ -24,12 +35,6 @@ pub(super) async fn check(
     options: EngineOptions,
     rows: Vec<Vec<Tensor>>,
 ) -> Result<Check, CliError> {
-    if rows.is_empty() {
-        let advice =
-            "the compiled code was not compared with Python on real rows; give --against or --requests";
-        return Ok(Check::informational(ENGINES, advice.to_owned()));
-    }
-
     let file = NamedTempFile::new()
         .map_err(|error| CliError::Local(format!("cannot create temporary files for the model: {error}")))?;
     in_python.save(file.path())?;

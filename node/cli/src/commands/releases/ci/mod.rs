@@ -251,7 +251,11 @@ async fn check(server: &str, model: &LocalCopy, args: &CiArgs, report: &mut Repo
     if candidate.model().has_compiled_code() && !matches!(ModelKind::new(&model.path), Ok(ModelKind::Trees)) {
         let in_python = pack_for_python(&model.path, args)?;
         let rows = single_rows(&candidate, rows.as_ref(), logged.as_ref(), REQUESTS_MAX).await?;
-        report.add(Box::pin(engines::check(&candidate, in_python, runtime_options, rows)).await?);
+        report.add(if rows.is_empty() {
+            engines::without_rows(args, live.is_some())
+        } else {
+            Box::pin(engines::check(&candidate, in_python, runtime_options, rows)).await?
+        });
     }
 
     if let Some(pair) = pair {
@@ -573,6 +577,7 @@ async fn compare_with_live<'a>(
     }
 
     let for_files = for_files.map(Arc::new);
+    let mut empty_file = None;
     for rows in tables {
         let pair = match &for_files {
             Ok(pair) => Arc::clone(pair),
@@ -585,6 +590,13 @@ async fn compare_with_live<'a>(
         if comparison.rows > 0 {
             return Ok(Check::informational(PREDICTIONS_CHECK, differences(&comparison, "rows") + &note));
         }
+        empty_file = empty_file.or(Some(rows.file));
+    }
+
+    if let Some(file) = empty_file {
+        let reason =
+            format!("{} has no rows, so nothing was compared; give a file with rows", file.display());
+        return Ok(Check::failed(PREDICTIONS_CHECK, reason));
     }
 
     if !note.is_empty() {
