@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::run::{Run, format_time};
+use super::run::{RUNS_KEPT, Run, StoredRun, format_time};
 use super::{Job, Write, cron};
 
 /// Maximum number of missing periods of a job that the Raft log keeps.
@@ -56,6 +56,21 @@ pub fn period_of(job: &Job, run: &Run) -> String {
         Some(period_format) if is_truncated => job.fill(period_format, run),
         _ => run.at.clone(),
     }
+}
+
+/// Whether `run` reads an address that is also the input for another date's output. `runs` are those of the job.
+pub(super) fn shares_input(job: &Job, run: &Run, runs: &[StoredRun]) -> bool {
+    let inputs = |run: &Run| BTreeSet::from_iter(job.from.as_slice().iter().map(|it| job.fill(it, run)));
+    let own_inputs = inputs(run);
+    let has_undated_input = job.from.as_slice().iter().any(|address| own_inputs.contains(address));
+
+    // Runs without rows count only if the one that scored the files may have been forgotten.
+    let may_have_scored = |other: &Run| other.rows > 0 || runs.len() > RUNS_KEPT;
+    let is_for_other_date = |other: &Run| job.fill(&job.to, other) != job.fill(&job.to, run);
+    has_undated_input
+        || runs.iter().map(|stored| &stored.run).any(|other| {
+            may_have_scored(other) && is_for_other_date(other) && !inputs(other).is_disjoint(&own_inputs)
+        })
 }
 
 /// A period whose newest run has failed or was cancelled.

@@ -57,6 +57,9 @@ pub struct WorkerRequest {
     /// The job's output address with its placeholders still in it. It is used to find the output of other dates.
     #[serde(default)]
     pub to_template: String,
+    /// Whether the job has `onlyNew`, and runs for other dates read the same addresses.
+    #[serde(default)]
+    pub shares_input: bool,
     /// Id of the job. It is unique among all jobs that write to the same target.
     pub job: String,
     #[serde(default)]

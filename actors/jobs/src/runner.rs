@@ -193,6 +193,8 @@ impl JobRunner {
         Ok(WorkerRequest {
             spec,
             to_template: job.to.clone(),
+            shares_input: job.only_new
+                && super::periods::shares_input(job, &run.run, &super::run::runs_of(resource)),
             job: format!("{}-{}", &cluster[..8], resource.uid),
             job_name: resource.key.name.to_string(),
             run: run_number(&run.id),

@@ -503,6 +503,27 @@ class Cases(unittest.TestCase):
         self.score(f"{lake}/padded-in/month=3/", f"{lake}/padded/", "--write", "append")
         self.assertEqual(sorted(read_delta(lake / "padded")["month"].to_pylist()), [3, 12])
 
+    def test_a_shared_input_is_not_scored_if_other_dates_cannot_be_listed(self):
+        # A name that is not UTF-8 fails the listing even for root, who needs no rights.
+        os.makedirs(obstacle := bytes(lake) + b"/unlisted/\xff")
+        text_file("inbox/rows.csv", "a\n1.5\n")
+        spec = {"model": "copy", "to": f"{lake}/unlisted/{{date}}/", "onlyNew": True}
+        node.apply("Job", "shared", spec | {"from": f"{lake}/inbox/"})
+        refused = node.attempt("job", "run", "shared", "--wait")
+        self.assertNotEqual(refused.returncode, 0)
+        self.assertIn("allow listing all of", " ".join(refused.stderr.split()))
+
+        today = datetime.datetime.now(datetime.UTC).date()
+        for day in (today, today + datetime.timedelta(days=1)):
+            text_file(f"dated-inbox/{day}/rows.csv", "a\n2.5\n")
+        node.apply("Job", "unshared", spec | {"from": f"{lake}/dated-inbox/{{date}}/"})
+        node.run("job", "run", "unshared", "--wait")
+
+        os.rmdir(obstacle)
+        node.run("job", "run", "shared", "--wait")
+        scores = [pq.read_table(file)["score"].to_pylist() for file in (lake / "unlisted").glob("*/*.parquet")]
+        self.assertEqual(sorted(scores), [[1.5], [2.5]])
+
     def test_new_files_are_scored_once_into_the_dated_folders_of_a_bucket(self):
         moto = Moto()
         self.addCleanup(moto.stop)

@@ -71,6 +71,15 @@ pub(super) async fn plan_run(
         return Ok(TaskOutput::NothingNew);
     };
 
+    if earlier_files.is_incomplete && request.shares_input {
+        let reason = format!(
+            "the output folders of other dates cannot be listed, so `onlyNew` would score their files again; \
+             allow listing all of {}, or give `from` the same placeholders as `to`",
+            request.to_template
+        );
+        return Err(Failure(Permanent(reason)));
+    }
+
     // Takes the columns of a Delta table from its schema, and not only from its files.
     planner.follow_table();
 
