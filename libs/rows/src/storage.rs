@@ -117,7 +117,7 @@ fn cached_store(
     };
     let options: Vec<_> =
         std::env::vars_os().filter_map(text).filter(is_match).chain(overrides.iter().cloned()).collect();
-    let store = store_with(url, &options)?;
+    let store = store_with(url, &options).map_err(explain_missing_certificates)?;
     stores.insert(bucket, Arc::clone(&store));
     Ok(store)
 }
@@ -134,6 +134,16 @@ fn explain_unsupported_credentials(error: object_store::Error) -> object_store::
         "Google credentials of the type {kind} are not supported; use a service account's key file in GOOGLE_SERVICE_ACCOUNT, a user's login (`gcloud auth application-default login`) or the metadata server, and unset GOOGLE_APPLICATION_CREDENTIALS"
     );
     object_store::Error::Generic { store: "GCS", source: reason.into() }
+}
+
+/// The HTTP client needs CA certificates also for plain HTTP. Its message is only "builder error", without the cause.
+fn explain_missing_certificates(error: object_store::Error) -> object_store::Error {
+    if !format!("{error:?}").contains("No CA certificates") {
+        return error;
+    }
+    let reason =
+        "this machine trusts no certificates (install ca-certificates, or name a file in SSL_CERT_FILE)";
+    object_store::Error::Generic { store: "HTTP client", source: reason.into() }
 }
 
 fn store_with(url: &Url, options: &[(String, String)]) -> Result<Arc<dyn ObjectStore>, object_store::Error> {

@@ -120,6 +120,12 @@ class Buckets(unittest.TestCase):
         self.assertIn("job digits-customers-2", try_to(first, *command))
         self.assertIn("a job digits-customers that is running or has a schedule", try_to(first, *command, "--name", "digits-customers"))
 
+    def test_a_machine_without_ca_certificates_is_told_to_install_them(self):
+        with tempfile.TemporaryDirectory() as empty:
+            with unittest.mock.patch.dict(os.environ, SSL_CERT_FILE=os.devnull, SSL_CERT_DIR=empty):
+                done = first.attempt("run", MODELS / "digits-v1.onnx", "--from", "s3://lake/x/", "--dry-run")
+        self.assertIn("install ca-certificates", done.stderr)
+
     def test_a_table_gets_new_files_alone_and_each_run_with_one_commit(self):
         declare(
             "nightly", model="digits", **{"from": "s3://lake/days/*.parquet"}, to="s3://lake/table/",
