@@ -115,6 +115,7 @@ def test_default_settings_change_the_order_together_with_the_callers(node, file,
     release = ("release", "moved", file, "--columns", "tenure,income,age", "--default-settings")
     refused = node.attempt(*release)
     assert refused.returncode and "reads a matrix as age, income, tenure" in " ".join(refused.stderr.split())
+    assert "blueGreen" in refused.stderr, "nothing was pushed, so `route set` cannot switch"
     template = {"apiVersion": "starling/v1", "kind": "Template", "metadata": {"name": "at-once"}}
     (tmp_path / "at-once.yaml").write_text(
         json.dumps({**template, "spec": {"strategy": {"blueGreen": {"keepBlueWarm": "0s"}}, "gates": []}})

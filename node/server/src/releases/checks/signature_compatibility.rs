@@ -322,8 +322,9 @@ pub(super) fn require_one_column_order(versions: &[&Version]) -> Result<()> {
     let mut pairs = versions.iter().flat_map(|one| versions.iter().map(move |other| (one, other)));
     let Some((one, other)) = pairs.find(|(one, other)| one.reads_matrix_unlike(other)) else { return Ok(()) };
     Err(OperationError::FailedPrecondition(format!(
-        "version '{}' reads a matrix as {}, and '{}' as {}, so they cannot share traffic; push the new one again, so \
-         that it inherits the callers' order, or change the callers and switch with `starling route set`",
+        "version '{}' reads a matrix as {}, and '{}' as {}, so they cannot share traffic; release the new one \
+         without --default-settings, so that it inherits the callers' order, or change the callers and switch at once: \
+         by a template with `strategy: {{ blueGreen: {{}} }}`, or by `starling route set` if it is pushed",
         one.label,
         listed(one.sent_columns()),
         other.label,
