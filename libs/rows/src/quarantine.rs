@@ -52,7 +52,7 @@ pub enum Cause {
     #[error("the row is not UTF-8")]
     Encoding,
     #[error(
-        "an empty line in a single column may be a missing value; if so, write \"\" in it or use --csv missing='' (`csv.missing` in a job), and otherwise remove it"
+        "an empty line in a single column may be a missing value; if so, write \"\" in it or give a run --csv missing='' (`csv.missing` in a job), and otherwise remove it"
     )]
     EmptyLine,
     #[error("the line looks like the units of the columns; remove it, or move it down if it is a row")]

@@ -219,7 +219,7 @@ impl<'a> Exchange<'a> {
         self.batch_size = next_size(self.batch_size, messages.len(), took, partitions);
 
         let oldest_ms = age_ms(&messages);
-        let (setup, watchdog, brokers) = (self.setup, self.watchdog, self.output_brokers);
+        let Self { setup, watchdog, output_brokers: brokers, .. } = *self;
         let query_retention = |topic: &str| watchdog.watch(|| setup.kept_ms(brokers, topic));
         let dead = scored.dead;
         if dead < messages.len() {

@@ -157,6 +157,15 @@ class PrivateFiles(Project):
             self.write("../.gitignore", f"{rule}\n*.tsv\nsample.csv\n")
             self.assertEqual(self.refused()[1], ["/people.tsv"], rule)
 
+    def test_a_repository_around_the_temporary_folder_does_not_count_for_a_tar(self):
+        self.write_all(["rates.csv"])
+        self.write("../.gitignore", "*.csv\n")
+        self.git("init", "--quiet", "--template=", self.outside)
+        with tarfile.open(tar := self.outside / "model.tar", "w") as archive:
+            archive.add(self.folder, ".")
+        with mock.patch.dict(os.environ, TMPDIR=str(self.outside)):
+            node.run("model", "push", "around", tar)
+
     def test_the_refused_tables_are_those_that_git_ignores(self):
         names = ["a.csv", "b.db", "data/a.csv", "data/raw/b.db", "lib/data/a.csv", "lib/b.db"]
         self.write_all([*names, ".env"])

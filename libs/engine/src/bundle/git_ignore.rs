@@ -22,6 +22,11 @@ impl GitIgnore {
         Self { folder, root, rules: BTreeMap::new() }
     }
 
+    /// For a temporary copy, which does not belong to the repository around it.
+    pub fn without_repository(self) -> Self {
+        Self { root: self.folder.clone(), ..self }
+    }
+
     /// `name` is relative to the folder. Rules that ignore the folder itself do not count. Blocking.
     pub fn ignores(&mut self, name: &Path) -> bool {
         let file = self.folder.join(name);

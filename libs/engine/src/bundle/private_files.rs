@@ -153,7 +153,8 @@ pub fn check(
     has_chosen: impl Fn(&str) -> bool,
     original: Option<&str>,
 ) -> Result<(), BundleError> {
-    let mut git = GitIgnore::new(folder);
+    let git = GitIgnore::new(folder);
+    let mut git = if original.is_some() { git.without_repository() } else { git };
     let mut secrets = Vec::new();
     let mut tables = Vec::new();
     let mut needless = Vec::new();
