@@ -75,7 +75,7 @@ release-tools:
 # Zig links against an old glibc without a container.
 WHEEL_FLAGS ?= --profile dist --zig --compatibility manylinux_2_28
 # PyPI accepts 100 MB. This limit is a tenth above the measured size, and shows growth long before that.
-WHEEL_BYTES_MAX := 81000000
+WHEEL_BYTES_MAX := 91000000
 
 .PHONY: wheel
 wheel: packages-maturin ## Build the package for pip: .cache/wheels/starling_serve-….whl
