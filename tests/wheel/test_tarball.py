@@ -30,6 +30,6 @@ class Dist(unittest.TestCase):
         (folder / "customers.csv").write_text("id,a,b\n7,0.5,1\n")
         model = CHECKOUT / "tests/models/testdata/classifier_text.onnx"
         run = [folder / "starling", "run", model, "--from", "customers.csv", "--to", "scores.csv", "--keep", "id"]
-        subprocess.run(run, env={}, cwd=folder, check=True)
+        subprocess.run([*run, "--map", "a,b=X"], env={}, cwd=folder, check=True)
         self.assertTrue((folder / "scores.csv").read_text().splitlines()[1].startswith("7,ham,"))
         self.assertIn("Microsoft", (folder / "NOTICE-ONNXRUNTIME.txt").read_text())

@@ -33,7 +33,7 @@ class Wheel(unittest.TestCase):
         model = CHECKOUT / "tests/models/testdata/classifier_text.onnx"
         (self.folder / "customers.csv").write_text("id,a,b\n7,0.5,1\n8,-3,2\n")
         command = [self.starling, "run", model, "--from", "customers.csv", "--to", "scores.csv", "--keep", "id"]
-        subprocess.run(command, env={}, cwd=self.folder, check=True)
+        subprocess.run([*command, "--map", "a,b=X"], env={}, cwd=self.folder, check=True)
         lines = (self.folder / "scores.csv").read_text().splitlines()
         self.assertEqual([line.split(",")[:2] for line in lines], LABELS)
 
