@@ -214,7 +214,7 @@ class LinesThatAreNoRows(unittest.TestCase):
 
     def test_a_line_of_units_is_a_bad_row(self):
         saved = "id,fee\n,EUR\n" + "7,1.5\n8,2.5\n" * 10
-        self.assertIn("in.csv, line 2, column 'fee'", run("fee", saved, code=1)[1])
+        self.assertIn("in.csv, line 2: the line looks like the units", run("fee", saved, code=1)[1])
         self.assertEqual([row["y"] for row in rows("fee", saved, "--max-errors", "1")[0]], [1.5, 2.5] * 10)
 
 
